@@ -16,7 +16,7 @@ use crate::commands::{
 use crate::confirm::ConfirmOptions;
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::error::ErrorReport;
-use crate::output::format::{self, Layout};
+use crate::output::format::{self, TextLayout};
 use crate::output::stdout::print;
 use crate::output::width;
 use crate::services::{activation, fence, gate, relay, scheduled_task, shutdown_drain, volume_job};
@@ -43,7 +43,7 @@ pub struct Cli {
     #[arg(skip)]
     json: bool,
     #[arg(skip)]
-    layout: Layout,
+    layout: TextLayout,
 }
 
 /// Returns the whole command line, with the commands grouped in its help.
@@ -57,7 +57,7 @@ impl Cli {
         let matches = command().try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
         let subcommands = std::iter::successors(Some(("blixard", &matches)), |(_, matches)| matches.subcommand());
         let json = subcommands.clone().any(|(_, matches)| matches!(matches.try_get_one("json"), Ok(Some(&true))));
-        let layout = subcommands.clone().last().map_or_default(|(_, matches)| Layout::of(matches));
+        let layout = subcommands.clone().last().map_or_default(|(_, matches)| TextLayout::of(matches));
         let name = subcommands.map(|(subcommand, _)| subcommand).collect::<Vec<_>>().join(" ");
         Self { name, json, layout, ..Self::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_usage(error)) }
     }
@@ -465,7 +465,7 @@ pub fn run(cli: Cli) -> ExitCode {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.expect("a single-threaded runtime can always be built");
             finish(runtime.block_on(trace::run(&cli.name, async |trace| {
-                client::Route { remote, trace }.install();
+                client::GlobalOptions { remote, trace }.install();
                 dispatch(subcommand, cli.layout).await
             })))
         }
@@ -488,7 +488,7 @@ fn select_remote(args: remote::RemoteArgs, command: &Command) -> Option<remote::
     Some(remote)
 }
 
-async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error::CliError> {
+async fn dispatch(subcommand: Command, layout: TextLayout) -> Result<ExitCode, error::CliError> {
     match subcommand {
         Command::Status { watch, options } => status::status(&options, watch, layout).await,
         Command::Backup(args) => backup::backup(&args).await,

@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 use blixard_daemon::telemetry::traces;
 use blixard_model::command::TraceParent;
 use blixard_proto::api::SUDO_USER;
-pub use blixard_proto::client::{Client, Connection};
+pub use blixard_proto::client::{ApiConnection, Client};
 use blixard_proto::client::{Interceptor, SocketError, connect_local, new_client};
 use remote::{Remote, RemoteError};
 use tonic::Request;
@@ -25,7 +25,7 @@ pub const HEADERS: Interceptor = |request| Ok(add_headers(request));
 
 /// An error while connecting to an agent.
 #[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
+pub enum AgentConnectError {
     #[error(transparent)]
     Local(#[from] SocketError),
     #[error("--socket cannot be combined with --host, --identity or BLIXARD_HOST\nhint: omit one of them")]
@@ -36,14 +36,14 @@ pub enum ConnectError {
 
 /// The global options, which apply to all calls of this process.
 #[derive(Default)]
-pub struct Route {
+pub struct GlobalOptions {
     pub remote: Option<Remote>,
     pub trace: Option<TraceParent>,
 }
 
-static ROUTE: OnceLock<Route> = OnceLock::new();
+static ROUTE: OnceLock<GlobalOptions> = OnceLock::new();
 
-impl Route {
+impl GlobalOptions {
     /// Sets the route for all calls. Has no effect once a route is in use.
     pub fn install(self) {
         ROUTE.get_or_init(|| self);
@@ -69,15 +69,15 @@ impl Route {
 ///
 /// # Errors
 /// Fails if the agent cannot be reached. The message suggests a fix.
-pub async fn connect(socket: &Path) -> Result<Client, ConnectError> {
+pub async fn connect(socket: &Path) -> Result<Client, AgentConnectError> {
     Ok(new_client(connection(socket).await?))
 }
 
 /// Like [`connect`], but for arbitrary HTTP requests. The connection is re-established after an agent restart.
-pub async fn connection(socket: &Path) -> Result<Connection, ConnectError> {
-    let channel = match Route::remote_for(socket) {
-        Some(_) if socket != Path::new(SOCKET) => return Err(ConnectError::TwoAgents),
-        Some(remote) => remote.channel().await.map_err(ConnectError::Remote)?,
+pub async fn connection(socket: &Path) -> Result<ApiConnection, AgentConnectError> {
+    let channel = match GlobalOptions::remote_for(socket) {
+        Some(_) if socket != Path::new(SOCKET) => return Err(AgentConnectError::TwoAgents),
+        Some(remote) => remote.channel().await.map_err(AgentConnectError::Remote)?,
         None => connect_local(socket).await?,
     };
     Ok(InterceptedService::new(channel, HEADERS))
@@ -85,8 +85,10 @@ pub async fn connection(socket: &Path) -> Result<Connection, ConnectError> {
 
 /// Adds the trace context and the user who invoked sudo to a request.
 fn add_headers(mut request: Request<()>) -> Request<()> {
-    let headers =
-        [(traces::HEADER, Route::current().trace.map(traces::header)), (SUDO_USER, std::env::var("SUDO_USER").ok())];
+    let headers = [
+        (traces::HEADER, GlobalOptions::current().trace.map(traces::header)),
+        (SUDO_USER, std::env::var("SUDO_USER").ok()),
+    ];
     for (name, value) in headers {
         if let Some(value) = value.and_then(|value| value.parse().ok()) {
             request.metadata_mut().insert(name, value);

@@ -16,7 +16,7 @@ use clap_complete::Shell;
 
 use crate::client::lookup::status_at;
 use crate::client::remote::RemoteArgs;
-use crate::client::{Route, SOCKET};
+use crate::client::{GlobalOptions, SOCKET};
 
 /// Maximum time for which a completion blocks the shell.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ pub fn names(root: &Command, words: &[String]) -> String {
 fn look_up(request: &Request) -> Option<String> {
     let global = RemoteArgs::augment_args(Command::new("blixard").no_binary_name(true));
     let global = RemoteArgs::from_arg_matches(&global.try_get_matches_from(&request.global_options).ok()?).ok()?;
-    Route { remote: global.remote(), trace: None }.install();
+    GlobalOptions { remote: global.remote(), trace: None }.install();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
     let status = runtime.block_on(status_at(&request.socket, proto::Freshness::Stale)).ok()?;
     let vms = status.instances.iter().map(|instance| &instance.vm);

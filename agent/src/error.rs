@@ -10,14 +10,14 @@ use blixard_daemon::agent::recovery::RecoveryError;
 use blixard_daemon::config::ConfigError;
 use blixard_host::fence::{self, FenceError};
 use blixard_host::import::adopt::AdoptError;
-use blixard_host::import::{ImportError, SourceError};
+use blixard_host::import::{ImportError, ImportSourceError};
 use blixard_model::manifest::ManifestError;
 use blixard_model::refusal::{LIST_VMS_HINT, vm_not_found};
 use blixard_model::types::VmName;
 use blixard_proto::client::{self, rpc_message};
-use blixard_volume_job::{DivergeError, RecordError, StartError};
+use blixard_volume_job::{DivergeError, JobStartError, RecordError};
 
-use crate::client::{ConnectError, Route};
+use crate::client::{AgentConnectError, GlobalOptions};
 use crate::commands::fit::FitError;
 use crate::error::code::ErrorCode;
 
@@ -25,7 +25,7 @@ use crate::error::code::ErrorCode;
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
     #[error(transparent)]
-    Connect(ConnectError),
+    Connect(AgentConnectError),
     #[error(transparent)]
     Config(ConfigError),
     #[error("cannot read the manifest {path}")]
@@ -42,7 +42,7 @@ pub enum CliError {
     Rpc(tonic::Status),
     #[error(
         "the agent at {} has stopped\nhint: see `journalctl -u blixard`, or start it with `systemctl start blixard`",
-        Route::describe(path)
+        GlobalOptions::describe(path)
     )]
     AgentStopped { path: PathBuf },
     #[error("there is no {kind} {name:?}\nhint: see `blixard {kind} ls`")]
@@ -88,13 +88,13 @@ pub enum CliError {
     )]
     UnflushedDrive { reason: String },
     #[error(transparent)]
-    Backup(BackupError),
+    Backup(ClusterBackupError),
     #[error(transparent)]
     Adopt(AdoptError),
     #[error(transparent)]
     Import(ImportError),
     #[error("cannot use the image {path}")]
-    Image { path: PathBuf, source: SourceError },
+    Image { path: PathBuf, source: ImportSourceError },
     #[error("cannot listen at {path}\nhint: choose a short path that does not exist with --listen")]
     ListenAt { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
@@ -149,11 +149,11 @@ pub enum CliError {
 
 pub type CliResult = Result<ExitCode, CliError>;
 
-impl From<StartError> for CliError {
-    fn from(error: StartError) -> Self {
+impl From<JobStartError> for CliError {
+    fn from(error: JobStartError) -> Self {
         match error {
-            StartError::Record(error) => Self::JobRecord(error),
-            StartError::InvalidInstance(name) => Self::UnknownVm { name },
+            JobStartError::Record(error) => Self::JobRecord(error),
+            JobStartError::InvalidInstance(name) => Self::UnknownVm { name },
         }
     }
 }
@@ -186,7 +186,7 @@ impl CliError {
 
 /// An error about a file with the cluster's state. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
-pub enum BackupError {
+pub enum ClusterBackupError {
     #[error("{path} already exists\nhint: specify a new file")]
     Exists { path: PathBuf },
     #[error("cannot write the backup {path}\nhint: check that its directory exists and has free space")]

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use blixard_cluster::pki::NodeIdentity;
 use blixard_core::state::SESSION_WINDOW;
-use blixard_model::command::{Reply, Request};
+use blixard_model::command::{Reply, RequestIdentity};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{ClientId, VmName};
 use blixard_proto::api::api_client::ApiClient;
@@ -78,7 +78,12 @@ impl Cluster for Blixard {
         let client = |number: usize| Client {
             channel: channels[number % connections].clone(),
             local: to_socket(member.dir.join("run/api.sock")),
-            request: Request::new(ClientId(u128::from_be_bytes(blixard_cluster::pki::random())), 0, 0, SESSION_WINDOW),
+            request: RequestIdentity::new(
+                ClientId(u128::from_be_bytes(blixard_cluster::pki::random())),
+                0,
+                0,
+                SESSION_WINDOW,
+            ),
         };
         (0..clients).map(client).collect()
     }
@@ -126,7 +131,7 @@ fn to_socket(path: PathBuf) -> ApiClient<Channel> {
 pub struct Client {
     channel: Channel,
     local: ApiClient<Channel>,
-    request: Request,
+    request: RequestIdentity,
 }
 
 impl cluster::Client for Client {

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use blixard_daemon::agent::AgentOptions;
 use blixard_host::fence::{self, FenceSettings};
-use blixard_host::systemd::{Units, UnitsError, call_fence};
-use blixard_model::fence::{FenceReply, FenceRequest, Stage};
+use blixard_host::systemd::{HostUnits, UnitsError, call_fence};
+use blixard_model::fence::{FenceReply, FenceRequest, FenceStage};
 use blixard_model::types::{BootTime, LeaseTerms, NodeEpoch};
 use blixard_model::unit::{Observed, ObservedVm, UnitChange, UnitPhase, Usage, VmUnit};
 use blixard_sys::boot_time;
@@ -101,8 +101,11 @@ impl Host {
     pub fn deadline(&self) -> Option<BootTime> {
         match fence::send_request(&fence::socket_path(&self.dir.join("run")), &FenceRequest::Status) {
             Ok(FenceReply::Status(status)) => match status.stage {
-                Stage::Armed { deadline, .. } => deadline,
-                Stage::Clearing | Stage::Unable(_) | Stage::Idle { .. } | Stage::Suspended { .. } => None,
+                FenceStage::Armed { deadline, .. } => deadline,
+                FenceStage::Clearing
+                | FenceStage::Unable(_)
+                | FenceStage::Idle { .. }
+                | FenceStage::Suspended { .. } => None,
             },
             _ => None,
         }
@@ -157,7 +160,7 @@ impl FakeUnits {
     }
 }
 
-impl Units for FakeUnits {
+impl HostUnits for FakeUnits {
     async fn observe(&self) -> Result<Observed, UnitsError> {
         Ok(self.observed.lock().expect("the lock is not poisoned").clone())
     }

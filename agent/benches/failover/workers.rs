@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use blixard_cluster::pki::{Authority, NodeIdentity, NodeKey, random};
 use blixard_core::state::SESSION_WINDOW;
-use blixard_model::command::{Command, CommandResponse, NewNode, NodeInfo as Offered, Reply, Request};
+use blixard_model::command::{Command, CommandResponse, NewNode, NodeInfo as Offered, Reply, RequestIdentity};
 use blixard_model::types::{Address, ClientId, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole, Nonce, Resources};
 use blixard_proto::peer::{
     FollowReply, FollowRequest, LeaseReply, LeaseRequest, RenewReply, RenewRequest, lease_reply, renew_reply,
@@ -226,7 +226,7 @@ impl Commands<'_> {
         let client = self.client;
         let sequence = self.sequence;
         let until = self.applied.load(Ordering::Relaxed) + SESSION_WINDOW;
-        let request = Request::new(client, sequence, sequence, until);
+        let request = RequestIdentity::new(client, sequence, sequence, until);
         let started = Instant::now();
         let command = encode(request, command);
         loop {

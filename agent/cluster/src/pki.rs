@@ -25,7 +25,7 @@ use std::fmt;
 
 pub use authority::{Authority, AuthorityError, anchor_of};
 use blixard_model::types::{ClusterEpoch, ClusterId, NodeId, Timestamp};
-pub use clock::Clock;
+pub use clock::CertificateClock;
 pub use host_key::{HostKey, HostKeyError, verify_signature};
 use rcgen::{CertificateParams, KeyPair, PublicKeyData};
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -124,7 +124,7 @@ impl NodeKey {
         issued: Issued,
     ) -> Result<NodeIdentity, IdentityError> {
         let identity = NodeIdentity { cluster, epoch, node, issued, key: self.0.serialize_der() };
-        identity.check(self, Clock::default())?;
+        identity.check(self, CertificateClock::default())?;
         Ok(identity)
     }
 }
@@ -192,7 +192,7 @@ impl NodeIdentity {
 
     /// Returns whether the certificate needs renewal: two thirds of its lifetime have passed, it cannot be parsed, or
     /// it is not valid yet. In the last case the clock was ahead when it was issued, and peers would reject it.
-    pub fn needs_renewal(&self, clock: Clock) -> bool {
+    pub fn needs_renewal(&self, clock: CertificateClock) -> bool {
         let Ok((from, until)) = tls::validity(&self.issued.certificate) else { return true };
         !(from..from + until.saturating_sub(from) / 3 * 2).contains(&clock.unix())
     }
@@ -201,7 +201,7 @@ impl NodeIdentity {
     ///
     /// # Errors
     /// As [`NodeKey::identify`].
-    pub fn renewed(&self, certificate: Vec<u8>, clock: Clock) -> Result<Self, IdentityError> {
+    pub fn renewed(&self, certificate: Vec<u8>, clock: CertificateClock) -> Result<Self, IdentityError> {
         let mut authorities = self.issued.authorities.clone();
         // Move the issuer to the front. A certificate from an unknown issuer is refused below.
         authorities.sort_by_key(|authority| !tls::is_issued_by([authority], &certificate));
@@ -212,7 +212,7 @@ impl NodeIdentity {
     ///
     /// # Errors
     /// As [`NodeKey::identify`].
-    pub fn reissued(&self, issued: Issued, clock: Clock) -> Result<Self, IdentityError> {
+    pub fn reissued(&self, issued: Issued, clock: CertificateClock) -> Result<Self, IdentityError> {
         let renewed = Self { issued, ..self.clone() };
         renewed.check(&self.key()?, clock)?;
         Ok(renewed)
@@ -223,7 +223,7 @@ impl NodeIdentity {
         tls::is_issued_by(&self.issued.authorities, certificate)
     }
 
-    fn check(&self, key: &NodeKey, clock: Clock) -> Result<(), IdentityError> {
+    fn check(&self, key: &NodeKey, clock: CertificateClock) -> Result<(), IdentityError> {
         tls::check_own(self, clock).map_err(IdentityError::Issued)?;
         let certified = tls::public_key_of(&self.issued.certificate).map_err(IdentityError::Issued)?;
         if certified == key.0.subject_public_key_info() { Ok(()) } else { Err(IdentityError::ForeignKey) }
@@ -283,7 +283,7 @@ mod tests {
             authority.issue(&own.request().unwrap(), ClusterEpoch::FIRST, own.node).unwrap()
         };
         let first = old.identify(NodeId(1)).unwrap();
-        let clock = Clock::default();
+        let clock = CertificateClock::default();
         let reissued = |own: &NodeIdentity, authorities, certificate| {
             own.reissued(Issued { authorities, certificate }, clock).map_err(|_| "refused")
         };

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use blixard_core::driver::{
-    self, Driver, Install, Message, Proposals, RefusedMessage, Role, SoftState, TransferReason,
+    self, Driver, Install, Message, Proposals, RaftRole, RefusedMessage, SoftState, TransferReason,
 };
 use blixard_core::lease::{Grants, Liveness};
 use blixard_core::state::State;
@@ -24,7 +24,7 @@ use tokio::sync::mpsc::{Receiver, channel};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
-use crate::store::{FsStoreDir, Store};
+use crate::store::{FsStoreDir, StateStore};
 use crate::transport::{Member, MemberDirectory, PeerEvent, Transport};
 use crate::wal::Wal;
 
@@ -63,7 +63,7 @@ use input::{Introduced, Proposal};
 pub use leader::ticks_of;
 pub(crate) use leases::RenewalHistory;
 pub use local_view::RaftStatus;
-pub(crate) use notifications::Notifications;
+pub(crate) use notifications::PublishedValues;
 pub use prefetch::{Prefetcher, RunnerFetcher};
 pub use proposals::{PROPOSAL_TIMEOUT, ProposeError};
 pub use ticker::now;
@@ -85,7 +85,7 @@ pub struct ServerParts {
     pub raft: RaftId,
     pub driver: Driver,
     pub wal: Wal,
-    pub store: Store,
+    pub store: StateStore,
     pub state: State,
     /// The cluster's first command. Set only on the bootstrapping node.
     pub bootstrap: Option<Command>,
@@ -137,7 +137,7 @@ pub type LoopExitReceiver = oneshot::Receiver<Result<LoopExit, NodeError>>;
 /// Starts the event loop on the current tokio runtime.
 pub fn start(mut parts: ServerParts) -> (Handle, LoopExitReceiver) {
     let (inbox, mut inputs) = channel(INBOX_CAPACITY);
-    let notifications = Notifications::default();
+    let notifications = PublishedValues::default();
     let raft = parts.raft;
     let status = RaftStatus::of(parts.common.node, raft, &parts.driver);
     let view = local_view::SharedView::new(std::mem::take(&mut parts.state), status);
@@ -224,11 +224,11 @@ struct Server {
     /// Last entry that changed the members. The directory is published once the entry's commit is durable in the WAL.
     unpublished: Option<u64>,
     watchers: AssignmentWatchers,
-    notifications: Notifications,
+    notifications: PublishedValues,
 }
 
 impl Server {
-    fn new(parts: ServerParts, handle: Handle, notifications: Notifications, workers: AssignmentWatchers) -> Self {
+    fn new(parts: ServerParts, handle: Handle, notifications: PublishedValues, workers: AssignmentWatchers) -> Self {
         let applied = handle.view.read().status.applied;
         let applied_term = Term(parts.store.checkpoint().position.term);
         Self {
@@ -459,7 +459,7 @@ impl Server {
         command: &Command,
         entry: Vec<u8>,
         waiting: Waiter<CommandResponse>,
-    ) -> Result<(), (Waiter<CommandResponse>, driver::ProposeError)> {
+    ) -> Result<(), (Waiter<CommandResponse>, driver::RefusedProposal)> {
         match self.driver.propose(entry) {
             Ok(position) => {
                 self.lead.in_flight.record(position.index, command);
@@ -479,7 +479,7 @@ impl Server {
 
     /// Returns whether this node believes that it is the leader.
     fn is_leader(&self) -> bool {
-        self.driver.soft_state().role == Role::Leader
+        self.driver.soft_state().role == RaftRole::Leader
     }
 
     /// Returns whether this node is the leader and has applied an entry of its own term, and so all earlier entries.
@@ -507,7 +507,7 @@ impl Server {
             self.notifications.leader.send_replace(soft.leader);
         }
 
-        if soft.role == Role::Leader {
+        if soft.role == RaftRole::Leader {
             self.liveness.restart(self.ticks);
             self.grants.restart(boot_time::now());
             self.lead = leader::LeaderState::new(self.ticks + self.consistency_check_ticks);

@@ -19,14 +19,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use backup::{
-    BackupError, BackupHeader, SEALED_FILES_SINCE, open_files, read as read_backup, write as write_backup,
+    BackupFileError, BackupHeader, SEALED_FILES_SINCE, open_files, read as read_backup, write as write_backup,
 };
 use blixard_core::REPLACE_NODE_HINT;
 use blixard_core::driver::{Checkpoint, CommitOnDisk};
-use blixard_core::state::{RowChange, Table};
+use blixard_core::state::{RowChange, StateTable};
 use blixard_model::NEWER_AGENT_HINT;
 pub use dir::{FsStoreDir, StoreDir, StoreFile};
-use layout::Layout;
+use layout::FileLayout;
 use redb::{
     Builder, Database, DatabaseError, ReadableDatabase, ReadableTable, StorageError, TableDefinition, WriteTransaction,
 };
@@ -43,7 +43,7 @@ const META_CHECKPOINT: &str = "checkpoint";
 const META_IDENTITY: &str = "identity";
 
 /// An open store. Holds the file lock.
-pub struct Store<H: StoreDir = FsStoreDir> {
+pub struct StateStore<H: StoreDir = FsStoreDir> {
     dir: H,
     database: Database,
     checkpoint: Checkpoint,
@@ -59,7 +59,7 @@ pub struct Loaded<R> {
     pub checkpoint: Checkpoint,
     /// Whether the rows come from a snapshot. If so, the WAL may not have been restarted after the snapshot yet.
     pub installed: bool,
-    /// Bytes last passed to [`Store::set_identity`].
+    /// Bytes last passed to [`StateStore::set_identity`].
     pub identity: Option<Vec<u8>>,
 }
 
@@ -158,7 +158,7 @@ pub enum StoreError {
     AheadOfLog { applied: u64, commit: u64 },
 }
 
-impl Store {
+impl StateStore {
     /// Creates an empty store. The file is renamed into place only once it is complete and durable.
     ///
     /// # Errors
@@ -182,11 +182,11 @@ impl Store {
     }
 }
 
-impl<H: StoreDir> Store<H> {
-    /// Like [`Store::create`], in any [`StoreDir`].
+impl<H: StoreDir> StateStore<H> {
+    /// Like [`StateStore::create`], in any [`StoreDir`].
     ///
     /// # Errors
-    /// As [`Store::create`].
+    /// As [`StateStore::create`].
     pub fn create_in(dir: H) -> Result<Self, StoreError> {
         let path = dir.path(StoreFile::Store);
         match dir.open(StoreFile::Store) {
@@ -199,10 +199,10 @@ impl<H: StoreDir> Store<H> {
         Ok(store)
     }
 
-    /// Like [`Store::open`], in any [`StoreDir`].
+    /// Like [`StateStore::open`], in any [`StoreDir`].
     ///
     /// # Errors
-    /// As [`Store::open`].
+    /// As [`StateStore::open`].
     pub fn open_in(dir: H) -> Result<Option<Self>, StoreError> {
         let path = dir.path(StoreFile::Store);
         let failed = |source| StoreError::Open { path: path.clone(), source };
@@ -213,10 +213,10 @@ impl<H: StoreDir> Store<H> {
                 Err(source) => Err(StoreError::Open { path: dir.path(StoreFile::Snapshot), source }),
             };
         };
-        match Layout::of(&file).map_err(failed)? {
-            Layout::Known => {}
-            Layout::Newer => return Err(StoreError::Newer { path }),
-            Layout::Foreign => return Err(StoreError::ForeignFile { path }),
+        match FileLayout::of(&file).map_err(failed)? {
+            FileLayout::Known => {}
+            FileLayout::Newer => return Err(StoreError::Newer { path }),
+            FileLayout::Foreign => return Err(StoreError::ForeignFile { path }),
         }
         let mut store = Self::from_file(file, dir)?;
         let version = store.meta(META_FORMAT)?.and_then(|bytes| Some(u32::from_le_bytes(bytes.try_into().ok()?)));
@@ -241,7 +241,7 @@ impl<H: StoreDir> Store<H> {
             let mut meta = transaction.open_table(META)?;
             meta.insert(META_FORMAT, FORMAT.to_le_bytes().as_slice())?;
             meta.insert(META_CHECKPOINT, encoded(&Checkpoint::default()).as_slice())?;
-            for table in Table::ALL {
+            for table in StateTable::ALL {
                 transaction.open_table(rows(table))?;
             }
             Ok(())
@@ -286,7 +286,7 @@ impl<H: StoreDir> Store<H> {
     ///
     /// # Errors
     /// Fails if the file cannot be read or a row is corrupt.
-    pub fn load<R: Default + for<'a> Extend<(Table, &'a [u8], &'a [u8])>>(&self) -> Result<Loaded<R>, StoreError> {
+    pub fn load<R: Default + for<'a> Extend<(StateTable, &'a [u8], &'a [u8])>>(&self) -> Result<Loaded<R>, StoreError> {
         let mut loaded = Loaded {
             checkpoint: self.checkpoint().clone(),
             installed: self.snapshot.is_some(),
@@ -302,7 +302,7 @@ impl<H: StoreDir> Store<H> {
         }
         let read = || {
             let transaction = self.database.begin_read()?;
-            for table in Table::ALL {
+            for table in StateTable::ALL {
                 // An older agent with the same format may not have created this table.
                 let opened = match transaction.open_table(rows(table)) {
                     Err(redb::TableError::TableDoesNotExist(_)) => continue,
@@ -318,7 +318,7 @@ impl<H: StoreDir> Store<H> {
         read().map_err(|source| self.read_error(source))
     }
 
-    /// Returns the bytes last passed to [`Store::set_identity`].
+    /// Returns the bytes last passed to [`StateStore::set_identity`].
     ///
     /// # Errors
     /// Fails if the file cannot be read.
@@ -506,7 +506,7 @@ fn put_and_commit(
     Ok(())
 }
 
-fn rows(table: Table) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
+fn rows(table: StateTable) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
     TableDefinition::new(table.name())
 }
 

@@ -43,14 +43,14 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use blixard_core::driver::Position;
+use blixard_core::driver::LogPosition;
 use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
 use blixard_model::types::{
-    Address, ClusterEpoch, ClusterId, Hash, Level, NodeId, NodeName, NodeRole, PublicKey, RaftId, SecretId, Server,
-    Timestamp, TokenId,
+    Address, ClusterEpoch, ClusterId, Hash, Level, NodeId, NodeName, NodeRole, PublicKey, RaftId, SecretId,
+    ServerEntry, Timestamp, TokenId,
 };
 pub use bootstrap::{BootstrapDecision, TwoClusters, decide};
-pub use connect::ConnectError;
+pub use connect::PeerConnectError;
 pub use directory::{Member, MemberDirectory};
 pub use follow::{AssignmentStream, Assignments, Beat, FollowError};
 pub use frame::Refused;
@@ -64,13 +64,14 @@ pub use rate_limit::origin_of;
 pub use redeem::redeem;
 pub use renew::{CertificateStatus, RenewError};
 pub use replay_body::ReplayBody;
-pub use snapshot::Chunks;
-use tasks::Tasks;
+pub use snapshot::SnapshotChunks;
+use tasks::TaskGroup;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::pki::{
-    Clock, IdentityError, Issued, NodeIdentity, Secrets, ServerTls, TlsError, member_server, self_signed_server,
+    CertificateClock, IdentityError, Issued, NodeIdentity, Secrets, ServerTls, TlsError, member_server,
+    self_signed_server,
 };
 
 /// Maximum encoded size of a forwarded command: 5 MiB.
@@ -125,11 +126,11 @@ pub trait Inbound: Send + Sync + 'static {
     /// Proposes `command` if this node is the leader, and returns the result of applying it by `deadline`.
     async fn forward(&self, from: NodeId, command: Vec<u8>, deadline: Instant) -> Result<Vec<u8>, ForwardError>;
     /// Returns the rows of the snapshot at position `at`, if this node has announced that snapshot to `from`.
-    async fn snapshot(&self, from: NodeId, at: Position) -> Option<Arc<dyn SnapshotRows>>;
+    async fn snapshot(&self, from: NodeId, at: LogPosition) -> Option<Arc<dyn SnapshotRows>>;
     /// Admits a host based on its credential. A follower forwards the request to the leader.
     ///
     /// The text of a refusal is shown to the host's operator.
-    async fn admit(&self, candidate: Candidate) -> Result<Admission, PeerRefusal>;
+    async fn admit(&self, candidate: Candidate) -> Result<MemberAdmission, PeerRefusal>;
     /// Issues a certificate (DER) for the member that owns the key in `request`. The issuer is the CA whose certificate
     /// has the hash `issuer`, or the current CA if that hash is unknown. Only local state is consulted, because a
     /// cluster whose certificates have all expired has no leader.
@@ -166,7 +167,7 @@ pub trait SnapshotRows: Send + Sync + 'static {
 
 /// An error while fetching the rows of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SnapshotError {
+pub enum SnapshotTransferError {
     #[error("host {from} does not offer this snapshot, or no longer does")]
     Gone { from: NodeId },
     #[error("the snapshot transfer from host {from} was interrupted: {reason}")]
@@ -185,12 +186,12 @@ pub struct Candidate {
     pub role: NodeRole,
     /// The cluster epoch in which the host was a member before, if any.
     pub previous_epoch: Option<ClusterEpoch>,
-    pub credential: Credential,
+    pub credential: PresentedCredential,
 }
 
 /// The credential that a joining host has presented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Credential {
+pub enum PresentedCredential {
     /// The host has proved that it knows this cluster secret.
     Secret(SecretId),
     /// The host has proved that it owns this key. The cluster must have the key declared for the host's name.
@@ -207,7 +208,7 @@ pub enum Credential {
 
 /// The identity and member list that a new member receives.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Admission {
+pub struct MemberAdmission {
     pub cluster: ClusterId,
     pub epoch: ClusterEpoch,
     pub issued: Issued,
@@ -241,15 +242,15 @@ pub enum ForwardError {
 
 /// Transport configuration.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct TransportSettings {
     pub listen: SocketAddr,
     /// This node's name and advertised address.
-    pub own: Server,
+    pub own: ServerEntry,
     /// `cluster.servers`, in configured order.
-    pub servers: Vec<Server>,
+    pub servers: Vec<ServerEntry>,
     /// This host's cluster secrets. Without them it cannot authenticate to hosts that join by secret.
     pub secrets: Option<Secrets>,
-    pub clock: Clock,
+    pub clock: CertificateClock,
 }
 
 /// An error while starting the transport or setting its identity.
@@ -270,10 +271,10 @@ pub struct Transport {
 
 /// State shared by the tasks of one transport.
 struct Shared {
-    own: Server,
-    servers: Vec<Server>,
+    own: ServerEntry,
+    servers: Vec<ServerEntry>,
     secrets: Option<Secrets>,
-    clock: Clock,
+    clock: CertificateClock,
     inbound: Arc<dyn Inbound>,
     directory: watch::Receiver<Arc<MemberDirectory>>,
     identity: watch::Sender<Option<Arc<NodeIdentity>>>,
@@ -286,12 +287,12 @@ struct Shared {
     incarnation: u64,
     incarnations: incarnations::Incarnations,
     listener_tls: watch::Sender<ListenerTls>,
-    links: link::Links,
+    links: link::PeerLinks,
     side_channels: side_channel::SideChannels,
     address_candidates: address_candidates::AddressCandidates,
     log_throttle: listener::LogThrottle,
     rate_limiter: Arc<rate_limit::RateLimiter>,
-    tasks: Tasks,
+    tasks: TaskGroup,
     /// The runtime on which the transport was started.
     runtime: tokio::runtime::Handle,
 }
@@ -350,7 +351,7 @@ impl Transport {
     /// # Errors
     /// `Listen` if the port cannot be bound, or `Tls`.
     pub async fn start(
-        settings: Settings,
+        settings: TransportSettings,
         inbound: Arc<dyn Inbound>,
         directory: watch::Receiver<Arc<MemberDirectory>>,
     ) -> Result<Self, TransportError> {
@@ -373,11 +374,11 @@ impl Transport {
             incarnation: incarnations::random_nonzero(),
             incarnations: incarnations::Incarnations::default(),
             listener_tls: watch::Sender::new(ListenerTls { tls, cluster: None }),
-            links: link::Links::default(),
+            links: link::PeerLinks::default(),
             side_channels: side_channel::SideChannels::default(),
             log_throttle: listener::LogThrottle::default(),
             rate_limiter: Arc::default(),
-            tasks: Tasks::default(),
+            tasks: TaskGroup::default(),
             runtime: tokio::runtime::Handle::current(),
         });
         shared.tasks.spawn(listener::run(listener, shared.clone()));
@@ -489,9 +490,17 @@ impl Transport {
     ///
     /// # Errors
     /// `Gone` if a retry cannot succeed.
-    pub async fn snapshot(&self, from: NodeId, at: Position, after: Vec<u8>) -> Result<Chunks, SnapshotError> {
+    pub async fn snapshot(
+        &self,
+        from: NodeId,
+        at: LogPosition,
+        after: Vec<u8>,
+    ) -> Result<SnapshotChunks, SnapshotTransferError> {
         let Some(channel) = self.shared.links.channel(from) else {
-            return Err(SnapshotError::Broken { from, reason: "the host is not in the member directory".to_owned() });
+            return Err(SnapshotTransferError::Broken {
+                from,
+                reason: "the host is not in the member directory".to_owned(),
+            });
         };
         snapshot::call(channel, from, at, after).await
     }

@@ -16,24 +16,24 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use blixard_core::REPLACE_NODE_HINT;
-use blixard_core::driver::wire::DecodeError;
-use blixard_core::driver::{LogStore, Position, hard_state_after_snapshot};
+use blixard_core::driver::wire::WireError;
+use blixard_core::driver::{LogPosition, LogStore, hard_state_after_snapshot};
 use blixard_model::NEWER_AGENT_HINT;
-pub use disk::{Disk, DiskFile, WalDir};
+pub use disk::{DiskFile, WalDir, WalDirectory};
 use raft::eraftpb::{Entry, HardState};
-use segment::{Defect, Header, Item};
+use segment::{Header, SegmentDefect, WalItem};
 
 /// A batch that would start at or after this offset goes into a new segment.
 pub const SEGMENT_BYTES: u64 = 4 << 20;
 
 /// The WAL, open for appending. Holds the directory lock.
-pub struct Wal<D: Disk = WalDir> {
+pub struct Wal<D: WalDirectory = WalDir> {
     disk: D,
     segment_bytes: u64,
     /// Full segments that are no longer written, oldest first.
     closed: Vec<ClosedSegment>,
     current: CurrentSegment<D::File>,
-    last: Position,
+    last: LogPosition,
     hard_state: HardState,
     /// A write failed, so the disk's contents are unknown until the WAL is reopened.
     failed: bool,
@@ -55,7 +55,7 @@ struct CurrentSegment<F> {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Replay {
     /// Position of the entry before `entries`. Zero if no entry was ever dropped.
-    pub base: Position,
+    pub base: LogPosition,
     pub entries: Vec<Entry>,
     pub hard_state: HardState,
 }
@@ -126,7 +126,7 @@ pub enum WalError {
         path: PathBuf,
         offset: u64,
         #[source]
-        source: DecodeError,
+        source: WireError,
     },
 }
 
@@ -149,8 +149,8 @@ impl Wal {
     }
 }
 
-impl<D: Disk> Wal<D> {
-    /// Opens the WAL on any [`Disk`], with the given segment size.
+impl<D: WalDirectory> Wal<D> {
+    /// Opens the WAL on any [`WalDirectory`], with the given segment size.
     ///
     /// # Errors
     /// As [`Wal::open`].
@@ -164,7 +164,7 @@ impl<D: Disk> Wal<D> {
         let Replayed { replay, closed, tail } = replayed;
         let last = replay.last();
         let tail = tail.unwrap_or_else(|| {
-            let header = Header { sequence: 1, salt: disk.salt(), base: Position::default() };
+            let header = Header { sequence: 1, salt: disk.salt(), base: LogPosition::default() };
             Tail { header, bytes: header.encode(), closed: ClosedSegment { sequence: 1, highest_index: 0 } }
         });
         let Tail { header, bytes, closed: ClosedSegment { highest_index, .. } } = tail;
@@ -179,7 +179,7 @@ impl<D: Disk> Wal<D> {
     ///
     /// # Errors
     /// As [`LogStore::write`].
-    pub fn restart_after_snapshot(&mut self, replay: &mut Replay, installed: Position) -> Result<(), WalError> {
+    pub fn restart_after_snapshot(&mut self, replay: &mut Replay, installed: LogPosition) -> Result<(), WalError> {
         let term = replay.term_at(installed.index);
         let Some(hard_state) = hard_state_after_snapshot(installed, term, &replay.hard_state) else { return Ok(()) };
         self.restart(installed, &hard_state)?;
@@ -248,7 +248,7 @@ impl<D: Disk> Wal<D> {
         })?;
         *len += frame.len() as u64;
         if let Some(entry) = entries.last() {
-            self.last = Position::of(entry);
+            self.last = LogPosition::of(entry);
             *highest_index = self.last.index.max(*highest_index);
         }
         if let Some(hard_state) = hard_state {
@@ -258,7 +258,7 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-impl<D: Disk> LogStore for Wal<D> {
+impl<D: WalDirectory> LogStore for Wal<D> {
     type Error = WalError;
 
     fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), WalError> {
@@ -268,7 +268,7 @@ impl<D: Disk> LogStore for Wal<D> {
         self.attempt(|wal| wal.append(entries, hard_state))
     }
 
-    fn restart(&mut self, base: Position, hard_state: &HardState) -> Result<(), WalError> {
+    fn restart(&mut self, base: LogPosition, hard_state: &HardState) -> Result<(), WalError> {
         self.attempt(|wal| {
             wal.last = base;
             wal.hard_state = hard_state.clone();
@@ -280,7 +280,7 @@ impl<D: Disk> LogStore for Wal<D> {
 }
 
 /// Returns the sequence numbers of the segments in order. A gap is an error.
-fn sequences<D: Disk>(disk: &D) -> Result<Vec<u64>, WalError> {
+fn sequences<D: WalDirectory>(disk: &D) -> Result<Vec<u64>, WalError> {
     let names = disk.names().map_err(|source| WalError::OpenDirectory { path: disk.path(""), source })?;
     let mut sequences = Vec::new();
     for name in names.iter().filter(|name| name.ends_with(segment::SUFFIX)) {
@@ -295,7 +295,7 @@ fn sequences<D: Disk>(disk: &D) -> Result<Vec<u64>, WalError> {
 }
 
 /// Creates a segment with the contents `bytes`, atomically and durably.
-fn write_segment_atomically<D: Disk>(disk: &D, sequence: u64, bytes: &[u8]) -> Result<D::File, WalError> {
+fn write_segment_atomically<D: WalDirectory>(disk: &D, sequence: u64, bytes: &[u8]) -> Result<D::File, WalError> {
     let name = segment::name(sequence);
     let write = || {
         let mut file = disk.create(segment::UNFINISHED)?;
@@ -324,7 +324,7 @@ struct Tail {
 
 impl Replayed {
     /// Replays one segment, which becomes the tail. Segments must be read oldest first.
-    fn read<D: Disk>(&mut self, disk: &D, sequence: u64, is_last: bool) -> Result<(), WalError> {
+    fn read<D: WalDirectory>(&mut self, disk: &D, sequence: u64, is_last: bool) -> Result<(), WalError> {
         let name = segment::name(sequence);
         let path = disk.path(&name);
         let mut bytes = disk.read(&name).map_err(|source| WalError::ReadSegment { path: path.clone(), source })?;
@@ -351,8 +351,8 @@ impl Replayed {
             };
             for item in items {
                 match item {
-                    Item::HardState(hard_state) => self.replay.hard_state = hard_state,
-                    Item::Entry(entry) => {
+                    WalItem::HardState(hard_state) => self.replay.hard_state = hard_state,
+                    WalItem::Entry(entry) => {
                         highest_index = highest_index.max(entry.index);
                         if self.replay.put(entry).is_none() {
                             return Err(WalError::Damaged { path, offset: offset as u64 });
@@ -380,15 +380,15 @@ fn decode_header(path: &Path, bytes: &[u8], sequence: u64) -> Result<Header, Wal
     match Header::decode(bytes) {
         Ok(header) if header.sequence == sequence => Ok(header),
         Ok(_) => Err(WalError::Damaged { path, offset: 0 }),
-        Err(Defect::Foreign) => Err(WalError::ForeignFile { path }),
-        Err(Defect::NewerFormat { version }) => Err(WalError::NewerFormat { path, version }),
-        Err(Defect::Damaged { offset }) => Err(WalError::Damaged { path, offset }),
+        Err(SegmentDefect::Foreign) => Err(WalError::ForeignFile { path }),
+        Err(SegmentDefect::NewerFormat { version }) => Err(WalError::NewerFormat { path, version }),
+        Err(SegmentDefect::Damaged { offset }) => Err(WalError::Damaged { path, offset }),
     }
 }
 
 impl Replay {
-    fn last(&self) -> Position {
-        self.entries.last().map_or(self.base, Position::of)
+    fn last(&self) -> LogPosition {
+        self.entries.last().map_or(self.base, LogPosition::of)
     }
 
     fn term_at(&self, index: u64) -> Option<u64> {
@@ -405,7 +405,7 @@ impl Replay {
             // This entry overwrote the tail of a longer log in an earlier segment. That segment has been removed, so
             // everything before this entry has been released too.
             self.entries.clear();
-            self.base = Position::of(&entry);
+            self.base = LogPosition::of(&entry);
             return Some(());
         }
         let keep = usize::try_from(entry.index - self.base.index - 1).ok()?;

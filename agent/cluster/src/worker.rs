@@ -21,7 +21,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::server::local_view::{self, RaftStatus};
 use crate::server::{
-    AttemptError, CommonParts, Handle, INBOX_CAPACITY, Input, LoopExit, LoopExitReceiver, NodeError, Notifications,
+    AttemptError, CommonParts, Handle, INBOX_CAPACITY, Input, LoopExit, LoopExitReceiver, NodeError, PublishedValues,
     RenewalHistory, Waiter, directory_of, input,
 };
 use crate::transport::{Assignments, Beat, FollowError, MemberDirectory, PeerEvent};
@@ -39,7 +39,7 @@ const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Starts the event loop on the current tokio runtime. `spent` is this node's last Raft id, which is never reused.
 pub fn follow(common: CommonParts, spent: RaftId) -> (Handle, LoopExitReceiver) {
     let (inbox, mut inputs) = channel(INBOX_CAPACITY);
-    let notifications = Notifications::default();
+    let notifications = PublishedValues::default();
     let view = local_view::SharedView::new(State::default(), RaftStatus::for_worker(common.node));
     let handle = Handle::new(&common, inbox, view.clone(), &notifications, None);
 
@@ -76,7 +76,7 @@ struct Worker {
     /// Servers known at startup.
     initial_directory: Arc<MemberDirectory>,
     directory: watch::Sender<Arc<MemberDirectory>>,
-    notifications: Notifications,
+    notifications: PublishedValues,
     /// Whether this node has received an assignment since the agent started.
     has_assignment: watch::Sender<bool>,
 }
@@ -322,7 +322,7 @@ enum StreamEnd {
 
 #[cfg(test)]
 mod tests {
-    use blixard_model::command::{Command, Entry, NewNode};
+    use blixard_model::command::{Command, LogEntry, NewNode};
     use blixard_model::types::{ClusterId, Hash, Level, NodeRole, Term, Timestamp};
     use futures_util::FutureExt as _;
 
@@ -345,7 +345,7 @@ mod tests {
         let mut state = State::default();
         let commands = [(Some(Term(1)), bootstrap), (None, Command::Admit(host("beta", NodeRole::Worker)))];
         for (index, (decided_in, command)) in (1..).zip(commands) {
-            state.apply(index, Term(1), &Entry { at: Timestamp(0), decided_in, request: None, command });
+            state.apply(index, Term(1), &LogEntry { at: Timestamp(0), decided_in, request: None, command });
         }
         state.assignment(node(1), 9).encode()
     }

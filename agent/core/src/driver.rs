@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Writes are asynchronous: a leader replicates entries to its followers before its own disk has them. A message that
-//! depends on durable state (a vote, an acknowledgement) is held in the [`Write`] that it depends on. Only a successful
+//! depends on durable state (a vote, an acknowledgement) is held in the [`WalWrite`] that it depends on. Only a successful
 //! write produces a [`Durable`], and only a `Durable` releases those messages and lets raft count this server towards a
 //! commit quorum.
 //!
@@ -43,19 +43,19 @@ use entry_cache::EntryCache;
 pub use lost_log::LostLog;
 pub use membership::{Membership, MembershipChange, RefusedChange};
 pub use message::RefusedMessage;
-pub use proposals::{ProposalOutcome, Proposals, ProposeError};
+pub use proposals::{ProposalOutcome, Proposals, RefusedProposal};
 use raft::RawNode;
 use raft::eraftpb::HardState;
 pub use raft::eraftpb::Message;
 pub use read_rounds::ReadRounds;
 pub use ready_batch::{
-    CommitOnDisk, Committed, Content, Durable, Install, LogStore, ReadyBatch, Write, announced_snapshot,
+    CommitOnDisk, Committed, Durable, EntryContent, Install, LogStore, ReadyBatch, WalWrite, announced_snapshot,
     is_follower_response,
 };
-pub use recovered::{Position, Recovered, StartError, hard_state_after_snapshot};
-pub use settings::{ELECTION_TICKS, HEARTBEAT_TICKS, Settings, TICK};
+pub use recovered::{LogPosition, Recovered, RecoveredStateError, hard_state_after_snapshot};
+pub use settings::{DriverSettings, ELECTION_TICKS, HEARTBEAT_TICKS, TICK};
 pub use snapshot::Checkpoint;
-pub use status::{CAUGHT_UP_ENTRIES, DriverStatus, Peer, PeerDisk, Role, SoftState};
+pub use status::{CAUGHT_UP_ENTRIES, DriverStatus, PeerDisk, PeerStatus, RaftRole, SoftState};
 pub use transfer::{Transfer, TransferReason, successor};
 
 use blixard_model::types::{LeaseTerms, RaftId};
@@ -63,7 +63,7 @@ use blixard_model::types::{LeaseTerms, RaftId};
 /// One server's Raft instance: takes ticks, messages and proposals, and produces [`ReadyBatch`]es.
 pub struct Driver {
     raw: RawNode<EntryCache>,
-    settings: Settings,
+    settings: DriverSettings,
     /// The hard state that the WAL will hold once all in-flight writes complete.
     written: HardState,
     /// `Ready` numbers: the latest with a write in flight, the latest that is on disk, and the latest that changed the
@@ -113,7 +113,7 @@ impl Driver {
     ///
     /// # Errors
     /// Fails if the WAL and the store are inconsistent. Raft itself would panic in most of these cases.
-    pub fn new(settings: Settings, recovered: Recovered) -> Result<Self, StartError> {
+    pub fn new(settings: DriverSettings, recovered: Recovered) -> Result<Self, RecoveredStateError> {
         recovered.check(&settings)?;
 
         let written = recovered.hard_state.clone();
@@ -124,7 +124,7 @@ impl Driver {
         let config = settings.raft_config(recovered.applied);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, EntryCache::new(recovered), &logger)
-            .map_err(|source| StartError::StartRaft { id: settings.id, source })?;
+            .map_err(|source| RecoveredStateError::StartRaft { id: settings.id, source })?;
 
         let mut driver = Self {
             raw,
@@ -198,17 +198,17 @@ impl Driver {
     ///
     /// # Errors
     /// Fails, without appending, unless this server is a leader that can accept the command.
-    pub fn propose(&mut self, command: Vec<u8>) -> Result<Position, ProposeError> {
+    pub fn propose(&mut self, command: Vec<u8>) -> Result<LogPosition, RefusedProposal> {
         self.ensure_leader()?;
         if command.is_empty() {
-            return Err(ProposeError::Empty);
+            return Err(RefusedProposal::Empty);
         }
         let bytes = command.len();
         let max = self.settings.max_command_bytes;
         if bytes > max {
-            return Err(ProposeError::TooLong { bytes, max });
+            return Err(RefusedProposal::TooLong { bytes, max });
         }
-        self.raw.propose(Vec::new(), command).map_err(|_| ProposeError::Busy)?;
+        self.raw.propose(Vec::new(), command).map_err(|_| RefusedProposal::Busy)?;
         Ok(self.last_position())
     }
 
@@ -216,20 +216,26 @@ impl Driver {
     ///
     /// # Errors
     /// Fails, without appending, if the change is currently unsafe for raft or for the group.
-    pub fn propose_membership(&mut self, change: MembershipChange, context: Vec<u8>) -> Result<Position, ProposeError> {
+    pub fn propose_membership(
+        &mut self,
+        change: MembershipChange,
+        context: Vec<u8>,
+    ) -> Result<LogPosition, RefusedProposal> {
         self.ensure_leader()?;
         // Raft would silently replace the change with an empty entry.
         if self.raw.raft.has_pending_conf() {
-            return Err(ProposeError::ChangePending);
+            return Err(RefusedProposal::ChangePending);
         }
         match change {
-            MembershipChange::Remove(id) if id == self.settings.id => return Err(ProposeError::RemovesLeader { id }),
+            MembershipChange::Remove(id) if id == self.settings.id => {
+                return Err(RefusedProposal::RemovesLeader { id });
+            }
             MembershipChange::Promote(id) if !self.is_caught_up_learner(id) => {
-                return Err(ProposeError::NotCaughtUp { id });
+                return Err(RefusedProposal::NotCaughtUp { id });
             }
             _ => {}
         }
-        self.raw.propose_conf_change(Vec::new(), change.to_raft(context)).map_err(|_| ProposeError::Busy)?;
+        self.raw.propose_conf_change(Vec::new(), change.to_raft(context)).map_err(|_| RefusedProposal::Busy)?;
         Ok(self.last_position())
     }
 
@@ -244,7 +250,7 @@ impl Driver {
         if self.soft_state().leader.is_none() {
             return Err(ReadError::NoLeader);
         }
-        if self.soft_state().role == Role::Leader && !self.raw.raft.commit_to_current_term() {
+        if self.soft_state().role == RaftRole::Leader && !self.raw.raft.commit_to_current_term() {
             return Err(ReadError::LeaderNotReady);
         }
         self.last_read += 1;
@@ -299,7 +305,7 @@ impl Driver {
         let next = self.unapplied_changes.pop_front();
         assert_eq!(next, Some(index), "membership changes are applied in the order in which they were returned");
         // Raft panics or stalls the group if the leader is not a member. An earlier leader may have proposed the entry.
-        if change == MembershipChange::Remove(self.settings.id) && self.soft_state().role == Role::Leader {
+        if change == MembershipChange::Remove(self.settings.id) && self.soft_state().role == RaftRole::Leader {
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -323,13 +329,13 @@ impl Driver {
         let raft = &self.raw.raft;
         let pace = usize::from(self.settings.election_pace());
         let left = match self.soft_state().role {
-            Role::Leader if self.commit_notices.are_deferred() => 1,
-            Role::Leader => {
+            RaftRole::Leader if self.commit_notices.are_deferred() => 1,
+            RaftRole::Leader => {
                 let heartbeat = usize::from(self.settings.heartbeat_ticks).saturating_sub(raft.heartbeat_elapsed());
                 heartbeat
                     .min(usize::from(self.settings.election_ticks).saturating_sub(raft.election_elapsed).div_ceil(pace))
             }
-            Role::Candidate | Role::Follower => {
+            RaftRole::Candidate | RaftRole::Follower => {
                 raft.randomized_election_timeout().saturating_sub(raft.election_elapsed).div_ceil(pace)
             }
         };
@@ -345,8 +351,8 @@ impl Driver {
         self.in_flight.is_some() || !message::is_persisted(&self.raw.raft)
     }
 
-    fn last_position(&self) -> Position {
-        Position { index: self.raw.raft.raft_log.last_index(), term: self.raw.raft.term }
+    fn last_position(&self) -> LogPosition {
+        LogPosition { index: self.raw.raft.raft_log.last_index(), term: self.raw.raft.term }
     }
 
     /// Returns a read context that is unique across servers, restarts and requests, because raft merges equal contexts.
@@ -354,10 +360,10 @@ impl Driver {
         [self.settings.id.0, self.settings.seed, number].map(u64::to_be_bytes).concat()
     }
 
-    fn ensure_leader(&self) -> Result<(), ProposeError> {
+    fn ensure_leader(&self) -> Result<(), RefusedProposal> {
         match self.soft_state() {
-            SoftState { role: Role::Leader, .. } => Ok(()),
-            SoftState { leader, .. } => Err(ProposeError::NotLeader { leader }),
+            SoftState { role: RaftRole::Leader, .. } => Ok(()),
+            SoftState { leader, .. } => Err(RefusedProposal::NotLeader { leader }),
         }
     }
 }

@@ -22,7 +22,7 @@ mod starts;
 pub use health::{ignore_advisory_checks, liveness_checks, readiness_checks};
 pub use held_updates::{next_uses, report_hold};
 pub use migration_orders::migration_orders;
-use migrations::Verdict;
+use migrations::MigrationVerdict;
 pub use migrations::report_reception;
 pub use replication_orders::replication_orders;
 pub use reports::report;
@@ -78,11 +78,11 @@ fn vm_stop(
     }
 
     match migrations::verdict(node, state, id, observed) {
-        Verdict::Unaffected => {}
-        Verdict::Keep => return None,
-        Verdict::Discard(attempt) => {
+        MigrationVerdict::Unaffected => {}
+        MigrationVerdict::Keep => return None,
+        MigrationVerdict::Discard(attempt) => {
             let change = UnitChange::DiscardVm(id.clone(), attempt);
-            return Some(UnitAction { change, reason: Reason::MigrationOver });
+            return Some(UnitAction { change, reason: ChangeReason::MigrationOver });
         }
     }
 
@@ -92,9 +92,11 @@ fn vm_stop(
     }
 
     let reason = match placement_here(node, state, id) {
-        None => Reason::NotPlacedHere,
-        Some(placement) if has_other_failover(placement, vm) => Reason::FailoverChanged,
-        Some(placement) if restarts_for_update(state, id, placement, vm, observed, attempts) => Reason::RunnerChanged,
+        None => ChangeReason::NotPlacedHere,
+        Some(placement) if has_other_failover(placement, vm) => ChangeReason::FailoverChanged,
+        Some(placement) if restarts_for_update(state, id, placement, vm, observed, attempts) => {
+            ChangeReason::RunnerChanged
+        }
         Some(_) => return None,
     };
     Some(UnitAction { change: UnitChange::StopVm(id.clone()), reason })
@@ -129,7 +131,7 @@ fn task_stop(node: NodeId, state: &State, id: TaskId, unit: &ObservedTask) -> Op
     if is_placed_here || !has_remains {
         return None;
     }
-    Some(UnitAction { change: UnitChange::StopTask(id), reason: Reason::TaskOver })
+    Some(UnitAction { change: UnitChange::StopTask(id), reason: ChangeReason::TaskOver })
 }
 
 /// Returns the action that starts an instance which is placed here, or updates its unit while it keeps running.
@@ -159,11 +161,11 @@ fn vm_start_or_update(
         }
         if installed.runner == wanted.runner && installed.failover == wanted.failover {
             let change = UnitChange::UpdateVm(wanted, placement.epoch);
-            return Some(UnitAction { change, reason: Reason::LimitsChanged });
+            return Some(UnitAction { change, reason: ChangeReason::LimitsChanged });
         }
         if may_start(state, placement, observed) && updates_live(id, placement, vm, observed, attempts) {
             let change = UnitChange::UpdateVm(wanted, placement.epoch);
-            return Some(UnitAction { change, reason: Reason::RunnerChanged });
+            return Some(UnitAction { change, reason: ChangeReason::RunnerChanged });
         }
     }
 
@@ -176,7 +178,7 @@ fn vm_start_or_update(
         return None;
     }
     let change = UnitChange::StartVm(wanted, placement.epoch, state.volumes_of(id));
-    Some(UnitAction { change, reason: Reason::PlacedHere })
+    Some(UnitAction { change, reason: ChangeReason::PlacedHere })
 }
 
 /// Returns the action that starts a task which is placed here.
@@ -200,7 +202,7 @@ fn task_start(id: TaskId, task: &Task, observed: &Observed, attempts: &KnownAtte
         cpus: task.spec.request.cpus,
         memory_max_mib: task.spec.request.memory_mib,
     };
-    Some(UnitAction { change: UnitChange::StartTask(unit), reason: Reason::PlacedHere })
+    Some(UnitAction { change: UnitChange::StartTask(unit), reason: ChangeReason::PlacedHere })
 }
 
 /// Returns whether an instance can start here without the risk that it also runs on another host.
@@ -243,7 +245,7 @@ pub fn set_aside(node: NodeId, state: &State, observed: &Observed, found: &[Volu
         let is_idle = observed.vms.get(&id).is_none_or(|vm| vm.phase == UnitPhase::Inactive);
         is_idle.then_some(UnitChange::SetAside(id, directory.since))
     });
-    changes.map(|change| UnitAction { change, reason: Reason::GivenUp }).collect()
+    changes.map(|change| UnitAction { change, reason: ChangeReason::GivenUp }).collect()
 }
 
 /// How long after its placement an instance is expected to create its volumes.
@@ -372,12 +374,12 @@ fn tasks_here(node: NodeId, state: &State) -> impl Iterator<Item = (&TaskId, &Ta
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnitAction {
     pub change: UnitChange,
-    pub reason: Reason,
+    pub reason: ChangeReason,
 }
 
 /// Why a unit is changed; logged with the action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reason {
+pub enum ChangeReason {
     /// The instance or task is placed here and is not running.
     PlacedHere,
     /// The instance is not placed here: it was removed, stopped or moved, or is unknown.

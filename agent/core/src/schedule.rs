@@ -25,9 +25,9 @@ mod pass;
 pub mod placement;
 mod policy;
 
-pub use clock::{Clock, ClockMonitor};
+pub use clock::{ClockMonitor, LeaderClock};
 pub use job_progress::JobProgress;
-pub use maintenance::budget::{Budget, Readiness, Shortfall, readiness};
+pub use maintenance::budget::{DisruptionBudgets, ReplicaReadiness, Shortfall, readiness};
 pub(crate) use maintenance::drains::eviction_beyond_budget;
 pub use maintenance::drains::{DrainWait, DrainWaits};
 pub use maintenance::rollouts::{RolloutWait, rollout_wait};
@@ -56,7 +56,7 @@ pub fn schedule(state: &State, now: Timestamp) -> Vec<Command> {
 
 /// Returns whether a pass may have decisions to make although the state has not changed.
 #[must_use]
-pub fn depends_on_time(state: &State, clock: Clock) -> bool {
+pub fn depends_on_time(state: &State, clock: LeaderClock) -> bool {
     state.has_active_rollout()
         || state.has_due_tasks(clock.now)
         || state.outdated_instances(None).next().is_some()

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use blixard_model::command::{
-    Command, CommandResponse, Downtime, Entry, NewNode, NodeInfo, Reply, RunnersDigest, SavedFiles, User,
+    Command, CommandResponse, Downtime, LogEntry, NewNode, NodeInfo, Reply, RunnersDigest, SavedFiles, User,
     VolumeDirectory,
 };
 use blixard_model::fence::SuspensionId;
@@ -61,12 +61,12 @@ pub use events::{
     ClusterEvent, CopyEvent, Event, EventKind, InstanceEvent, LostReason, MAX_EVENTS, MigrationEvent, NodeEvent,
     PlacementReason, RolloutEvent, StopReason,
 };
-pub use firewalls::Resolver;
+pub use firewalls::RuleResolver;
 pub use index::queue::QueueOrder;
 pub use rows::{RowChange, RowError, StateLoader};
 pub use sessions::SESSION_WINDOW;
 pub use storage::volumes::{MAX_DIRECTORIES, VolumeLocation};
-pub use table::Table;
+pub use table::StateTable;
 pub use workload::addresses::{Reservation, ReservedAddresses};
 pub use workload::authors::{OtherRelease, Release, ReleaseRecord};
 pub use workload::default_check::CheckRecord;
@@ -77,15 +77,15 @@ pub use workload::manifests::{MAX_LISTED_MANIFESTS, ManifestRecord, PendingManif
 pub use workload::placement::Placement;
 pub use workload::rollouts::{Probation, ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
 pub use workload::runners::StartBlocker;
-pub use workload::scheduling::{Admission, SchedulingRecord};
+pub use workload::scheduling::{ReserveAdmission, SchedulingRecord};
 pub use workload::tasks::ordering::{LastRun, MAX_QUEUED_RUNS};
 pub use workload::tasks::{AbortReason, AfterStop, MAX_TASKS, Task, TaskOrdering, is_in_future};
 
 /// The cluster state, identical on all servers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct State {
-    cluster: Option<Cluster>,
-    counters: Counters,
+    cluster: Option<ClusterRecord>,
+    counters: IdCounters,
     nodes: BTreeMap<NodeId, Node>,
     node_liveness: BTreeMap<NodeId, NodeLiveness>,
     vms: BTreeMap<VmName, Packed<Vm>>,
@@ -135,7 +135,7 @@ pub struct State {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Cluster {
+pub struct ClusterRecord {
     pub id: ClusterId,
     /// The CA certificate, in DER.
     pub ca_certificate: Vec<u8>,
@@ -172,7 +172,7 @@ pub struct Cluster {
 
 /// The last id allocated of each kind. Ids start at 1 and are never reused.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Counters {
+pub struct IdCounters {
     pub node: NodeId,
     pub raft: RaftId,
     pub task: u64,
@@ -264,7 +264,7 @@ pub enum Owner {
 
 /// The result of applying an entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Outcome {
+pub struct ApplyOutcome {
     /// The response. For a duplicate request, its index is that of the entry that first executed the request.
     pub answer: CommandResponse,
     /// The rows to write to the store; empty if nothing changed.
@@ -275,7 +275,7 @@ pub struct Outcome {
 
 impl State {
     /// Applies an entry that was committed in `term`.
-    pub fn apply(&mut self, index: u64, term: Term, entry: &Entry) -> Outcome {
+    pub fn apply(&mut self, index: u64, term: Term, entry: &LogEntry) -> ApplyOutcome {
         let Some(request) = &entry.request else {
             let reply = self.execute(index, term, entry);
             return self.take_outcome(CommandResponse { index, reply });
@@ -292,13 +292,13 @@ impl State {
     }
 
     /// Applies a committed entry that removes a server from the Raft group. Its Raft id is never used again.
-    pub fn apply_removal(&mut self, index: u64, raft: RaftId) -> Outcome {
+    pub fn apply_removal(&mut self, index: u64, raft: RaftId) -> ApplyOutcome {
         self.demote(raft);
         self.take_outcome(CommandResponse { index, reply: Reply::Done })
     }
 
     /// Updates the indexes and collects all changes since the last call.
-    fn take_outcome(&mut self, answer: CommandResponse) -> Outcome {
+    fn take_outcome(&mut self, answer: CommandResponse) -> ApplyOutcome {
         let dirty = std::mem::take(&mut self.dirty);
         let mut nodes = self.update_indexes(&dirty);
         if dirty.cluster || dirty.runners {
@@ -318,14 +318,14 @@ impl State {
             // The selected host may be empty already, or waiting for another server.
             nodes.extend(self.rolling_reboot.as_ref().and_then(|reboots| reboots.current));
         }
-        Outcome { answer, nodes, changes: self.rows(dirty) }
+        ApplyOutcome { answer, nodes, changes: self.rows(dirty) }
     }
 
-    fn execute(&mut self, index: u64, term: Term, entry: &Entry) -> Reply {
+    fn execute(&mut self, index: u64, term: Term, entry: &LogEntry) -> Reply {
         self.try_execute(index, term, entry).unwrap_or_else(|refusal| self.stored_refusal(refusal))
     }
 
-    fn try_execute(&mut self, index: u64, term: Term, entry: &Entry) -> Result<Reply, Refusal> {
+    fn try_execute(&mut self, index: u64, term: Term, entry: &LogEntry) -> Result<Reply, Refusal> {
         match entry.decided_in {
             Some(decided) if decided != term => return Err(Refusal::StaleDecision { decided, committed: term }),
             None if entry.command.is_decision() => return Err(Refusal::DecisionWithoutTerm),
@@ -359,7 +359,7 @@ impl State {
         if let Some(cluster) = &self.cluster {
             return Err(Refusal::AlreadyBootstrapped { cluster: cluster.id });
         }
-        self.cluster = Some(Cluster {
+        self.cluster = Some(ClusterRecord {
             id,
             ca_certificate: ca_certificate.to_vec(),
             sealed_ca_key: sealed_ca_key.to_vec(),
@@ -381,7 +381,7 @@ impl State {
         self.admit(first, at)
     }
 
-    pub fn cluster(&self) -> Option<&Cluster> {
+    pub fn cluster(&self) -> Option<&ClusterRecord> {
         self.cluster.as_ref()
     }
     pub fn nodes(&self) -> &BTreeMap<NodeId, Node> {

@@ -15,26 +15,26 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_cluster::pki::{Clock, SecretError, Secrets};
+use blixard_cluster::pki::{CertificateClock, SecretError, Secrets};
 use blixard_cluster::server::{self, Handle, LoopExit, NodeError};
 use blixard_cluster::store::StoreError;
 use blixard_cluster::transport::TransportError;
 use blixard_cluster::wal::WalError;
 use blixard_core::REPLACE_NODE_HINT;
-use blixard_core::driver::{ELECTION_TICKS, StartError};
+use blixard_core::driver::{ELECTION_TICKS, RecoveredStateError};
 use blixard_core::state::RowError;
 use blixard_host::inventory;
 use blixard_host::inventory::{InventoryError, MachineId};
 use blixard_host::nix::{self, NixCommand, PeerFetcher};
 use blixard_host::run_dir::{Account, FileError, RunDir};
-use blixard_host::systemd::{self, Systemd, Units, UnitsError};
+use blixard_host::systemd::{self, HostUnits, Systemd, UnitsError};
 use blixard_model::types::Level;
 use blixard_sys::durable;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 
-use crate::api::{self, ApiError, Stage};
+use crate::api::{self, AgentStage, ApiError};
 use crate::config::{Config, ConfigError};
 use crate::enrollment::EnrollmentError;
 use crate::notifications::{Notifier, agent_failure};
@@ -101,7 +101,7 @@ pub enum AgentError {
     #[error("cannot load the state from {path}")]
     Load { path: PathBuf, source: RowError },
     #[error("cannot resume from the data in {path}")]
-    Resume { path: PathBuf, source: StartError },
+    Resume { path: PathBuf, source: RecoveredStateError },
     #[error("cannot join the cluster")]
     Enrollment(#[source] EnrollmentError),
     #[error("cannot detect this machine's CPUs, memory and disk")]
@@ -154,7 +154,7 @@ impl AgentError {
 /// Runs the agent until a signal or an error stops it; the last log line gives the cause.
 ///
 /// `connect` is called once this host is a cluster member.
-pub fn run<U: Units, C>(config: &Path, options: AgentOptions, connect: impl Fn(Config) -> C) -> ExitCode
+pub fn run<U: HostUnits, C>(config: &Path, options: AgentOptions, connect: impl Fn(Config) -> C) -> ExitCode
 where
     C: Future<Output = Result<U, UnitsError>>,
 {
@@ -182,7 +182,7 @@ pub struct AgentOptions {
     /// See [`Settings::election_ticks`].
     pub election_ticks: u16,
     /// The clock used to issue, validate and renew certificates.
-    pub clock: Clock,
+    pub clock: CertificateClock,
     /// The id of the machine that the agent runs on, if it has one.
     pub machine: Option<MachineId>,
 }
@@ -201,7 +201,7 @@ impl Default for AgentOptions {
             max_level: Level::NEWEST,
             check_ticks: 60_000,
             election_ticks: ELECTION_TICKS,
-            clock: Clock::default(),
+            clock: CertificateClock::default(),
             machine: None,
         }
     }
@@ -216,7 +216,7 @@ pub enum Control {
     Reload,
 }
 
-async fn run_service<U: Units, C>(path: &Path, options: AgentOptions, connect: impl Fn(Config) -> C) -> ExitCode
+async fn run_service<U: HostUnits, C>(path: &Path, options: AgentOptions, connect: impl Fn(Config) -> C) -> ExitCode
 where
     C: Future<Output = Result<U, UnitsError>>,
 {
@@ -289,7 +289,7 @@ fn signals() -> Result<mpsc::Receiver<Control>, std::io::Error> {
 /// Fails if systemd is unreachable or rejects the subscription.
 pub async fn systemd(config: Config) -> Result<Systemd<NixCommand>, UnitsError> {
     let account = |user: &str, group: &str| Account { user: user.to_owned(), group: group.to_owned() };
-    let settings = systemd::Settings {
+    let settings = systemd::UnitSettings {
         run_dir: config.node.run_dir.clone(),
         data_dir: config.node.data_dir.clone(),
         vms: account(&config.vms.user, &config.vms.group),
@@ -318,17 +318,17 @@ pub async fn serve<U, C>(
     control: &mut mpsc::Receiver<Control>,
 ) -> Result<(), AgentError>
 where
-    U: Units,
+    U: HostUnits,
     C: Future<Output = Result<U, UnitsError>>,
 {
     let secrets = secrets(&config).map_err(AgentError::Secret)?;
     let data = open_data(&config)?;
     machine::check(&data.dir, options.machine.as_ref()).map_err(AgentError::Machine)?;
 
-    let (stage, stages) = watch::channel(Stage::Starting);
+    let (stage, stages) = watch::channel(AgentStage::Starting);
     let socket = api::listen(&config.node.run_dir.join("api.sock")).map_err(AgentError::Api)?;
     let (stop_api, api_stopped) = tokio::sync::oneshot::channel::<()>();
-    let service = api::Service::new(stages, secrets.clone());
+    let service = api::ApiService::new(stages, secrets.clone());
     let notifier = Arc::new(Notifier::new(&config));
     service.set_notifier(Arc::clone(&notifier));
 

@@ -40,8 +40,8 @@ pub use handlers::manifest_plan::plan_from_backup;
 use handlers::status::status;
 pub(crate) use handlers::status::unregistered_reboot;
 pub use handlers::task_output::TaskFiles;
-pub use middleware::auth::{AuthenticatedApi, Credential};
-pub use middleware::caller::Caller;
+pub use middleware::auth::{AuthenticatedApi, CallerCredential};
+pub use middleware::caller::ApiCaller;
 pub(crate) use middleware::caller::account_name;
 pub use middleware::routing::ApiRouter;
 use middleware::scope::VmScope;
@@ -95,8 +95,8 @@ pub async fn serve(
 
 /// The local API service, without routing or authentication. Clones share their state.
 #[derive(Clone)]
-pub struct Service {
-    stage: watch::Receiver<Stage>,
+pub struct ApiService {
+    stage: watch::Receiver<AgentStage>,
     secrets: Option<Arc<Secrets>>,
     /// Unset until the agent has connected to systemd.
     instances: Arc<OnceLock<Arc<dyn Instances>>>,
@@ -115,9 +115,9 @@ pub struct Service {
     runtime: tokio::runtime::Handle,
 }
 
-impl Service {
+impl ApiService {
     /// Must be called within a tokio runtime, which is used for slow work.
-    pub fn new(stage: watch::Receiver<Stage>, secrets: Option<Secrets>) -> Self {
+    pub fn new(stage: watch::Receiver<AgentStage>, secrets: Option<Secrets>) -> Self {
         Self {
             stage,
             secrets: secrets.map(Arc::new),
@@ -172,14 +172,18 @@ impl Service {
         }
         let stage = self.stage.borrow().clone();
         match stage {
-            Stage::Worker(_) => routing::not_here("this host is not a server".to_owned()).into_http(),
-            Stage::Member(handle) if is_host_scoped => match routing::buffer_request(request, limits::REQUEST).await {
-                Ok(request) => self.handle_host_scoped(&handle, request).await,
-                Err(status) => status.into_http(),
-            },
-            Stage::Starting | Stage::Waiting(_) | Stage::Member(_) | Stage::ChangingRole | Stage::Failed(_) => {
-                self.handle_locally(request).await
+            AgentStage::Worker(_) => routing::not_here("this host is not a server".to_owned()).into_http(),
+            AgentStage::Member(handle) if is_host_scoped => {
+                match routing::buffer_request(request, limits::REQUEST).await {
+                    Ok(request) => self.handle_host_scoped(&handle, request).await,
+                    Err(status) => status.into_http(),
+                }
             }
+            AgentStage::Starting
+            | AgentStage::Waiting(_)
+            | AgentStage::Member(_)
+            | AgentStage::ChangingRole
+            | AgentStage::Failed(_) => self.handle_locally(request).await,
         }
     }
 
@@ -194,9 +198,9 @@ impl Service {
     }
 
     async fn handle_locally(&self, request: ApiRequest) -> ApiResponse {
-        let caller = Caller::read(request.headers());
+        let caller = ApiCaller::read(request.headers());
         let mut service = ApiServer::new(self.clone()).max_decoding_message_size(routing::size_limit(&request).max);
-        match Caller::serve(caller, tower::Service::call(&mut service, request)).await {
+        match ApiCaller::serve(caller, tower::Service::call(&mut service, request)).await {
             Ok(response) => response,
         }
     }
@@ -274,7 +278,7 @@ pub fn shutdown_response() -> ApiResponse {
 
 /// The agent's lifecycle stage, with the node handle that the API uses.
 #[derive(Clone)]
-pub enum Stage {
+pub enum AgentStage {
     /// The agent has not yet determined whether this host is a member.
     Starting,
     /// This host is not a member yet. The text describes what it is waiting for.
@@ -288,7 +292,7 @@ pub enum Stage {
     Failed(String),
 }
 
-impl Stage {
+impl AgentStage {
     fn handle(&self) -> Result<Handle, Status> {
         let reason = match self {
             // A worker receives only requests that it can handle; see `routing`.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use blixard_model::limits::{CONFIG_FILE, Excess, check_labels};
 use blixard_model::manifest::with_upgrade_hint;
-use blixard_model::types::{Address, Hypervisor, Labels, NodeName, NodeRole, Resources, Server, TrustAnchor};
+use blixard_model::types::{Address, Hypervisor, Labels, NodeName, NodeRole, Resources, ServerEntry, TrustAnchor};
 use blixard_model::untrusted::abbreviate_lines;
 use blixard_sys::input;
 use serde::de::Error as _;
@@ -22,10 +22,10 @@ mod validation;
 
 pub use backups::Backups;
 use blixard_host::run_dir::Account;
-use notifications::Notifications;
+use notifications::NotificationSettings;
 use overcommit::Overcommit;
 pub use ports::{Collector, Metrics, Traces, Web};
-pub use relay::Relay;
+pub use relay::RelayConfig;
 use validation::Fault;
 
 /// Maximum length of a line of a syntax error, which quotes the input.
@@ -35,22 +35,22 @@ const MAX_ERROR_LINE_BYTES: usize = 400;
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    pub node: Node,
+    pub node: NodeSettings,
     pub cluster: ClusterConfig,
     #[serde(default)]
     pub resources: ResourceOverrides,
     #[serde(default)]
     pub vms: Vms,
     #[serde(default)]
-    pub tasks: Tasks,
+    pub tasks: TaskSettings,
     #[serde(default)]
-    pub fence: Fence,
+    pub fence: FenceConfig,
     #[serde(default)]
     pub backups: Backups,
     #[serde(default)]
-    pub relay: Relay,
+    pub relay: RelayConfig,
     #[serde(default)]
-    pub notifications: Notifications,
+    pub notifications: NotificationSettings,
     /// Absent on a host that declares no manifest.
     pub manifest: Option<ManifestFile>,
     /// The web UI, metrics and traces are each disabled if their section is absent.
@@ -61,7 +61,7 @@ pub struct Config {
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Node {
+pub struct NodeSettings {
     name: Spanned<NodeName>,
     /// Directory for the WAL, the store and the VMs' working directories.
     #[serde(default = "default_data_dir", deserialize_with = "absolute")]
@@ -89,7 +89,7 @@ pub struct Node {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterConfig {
-    servers: Spanned<Vec<Server>>,
+    servers: Spanned<Vec<ServerEntry>>,
     /// The cluster secret: at least 32 bytes known only to the cluster's hosts.
     #[serde(default, deserialize_with = "absolute_if_any")]
     pub secret_file: Option<PathBuf>,
@@ -117,13 +117,13 @@ pub struct ResourceOverrides {
     pub disk_mib: Option<u64>,
     pub hypervisors: Option<Vec<Hypervisor>>,
     #[serde(default)]
-    pub reserve: Reserve,
+    pub reserve: HostReserve,
 }
 
 /// Resources reserved for the host itself.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Reserve {
+pub struct HostReserve {
     pub cpus: u32,
     pub memory_mib: u64,
     pub disk_mib: u64,
@@ -143,7 +143,7 @@ pub struct Vms {
 /// The user and group that tasks run as. The user must differ from the VMs' user, or tasks could signal VM processes.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Tasks {
+pub struct TaskSettings {
     user: Spanned<String>,
     pub group: String,
 }
@@ -151,7 +151,7 @@ pub struct Tasks {
 /// Settings of the fence, which suspends or kills this host's automatic-failover VMs when its lease expires.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Fence {
+pub struct FenceConfig {
     /// The watchdog device that resets this host if the fence hangs, or "none".
     #[serde(deserialize_with = "device")]
     pub watchdog: Option<PathBuf>,
@@ -223,7 +223,7 @@ impl Config {
         self.node.name.get_ref()
     }
 
-    pub fn servers(&self) -> &[Server] {
+    pub fn servers(&self) -> &[ServerEntry] {
         self.cluster.servers.get_ref()
     }
 
@@ -232,9 +232,9 @@ impl Config {
     }
 
     /// Returns this host's name and advertised address.
-    pub fn advertised(&self) -> Server {
+    pub fn advertised(&self) -> ServerEntry {
         let declared =
-            |address: &Spanned<Address>| Server { name: self.name().clone(), address: address.get_ref().clone() };
+            |address: &Spanned<Address>| ServerEntry { name: self.name().clone(), address: address.get_ref().clone() };
         let own = self.listed().cloned().or_else(|| self.node.address.as_ref().map(declared));
         own.expect("validate() requires a listed or a declared address")
     }
@@ -249,7 +249,7 @@ impl Config {
         self.node.run_dir.join("offered")
     }
 
-    fn listed(&self) -> Option<&Server> {
+    fn listed(&self) -> Option<&ServerEntry> {
         self.servers().iter().find(|server| server.name == *self.name())
     }
 
@@ -280,7 +280,7 @@ fn located(path: &Path, text: &str, Fault { offset, key, reason }: Fault) -> Con
     ConfigError::Invalid { path: path.to_owned(), line, key, reason }
 }
 
-impl Default for Reserve {
+impl Default for HostReserve {
     fn default() -> Self {
         Self { cpus: 0, memory_mib: 512, disk_mib: 1024 }
     }
@@ -292,13 +292,13 @@ impl Default for Vms {
     }
 }
 
-impl Default for Fence {
+impl Default for FenceConfig {
     fn default() -> Self {
         Self { watchdog: Some(PathBuf::from("/dev/watchdog")), allow_virtual_hosts: false, max_suspend_seconds: 300 }
     }
 }
 
-impl Tasks {
+impl TaskSettings {
     pub fn user(&self) -> &str {
         self.user.get_ref()
     }
@@ -345,7 +345,7 @@ fn interface<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String
     }
 }
 
-impl Default for Tasks {
+impl Default for TaskSettings {
     fn default() -> Self {
         Self { user: Spanned::new(0..0, "blixard-task".to_owned()), group: "blixard-task".to_owned() }
     }

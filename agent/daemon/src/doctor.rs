@@ -37,7 +37,7 @@ pub const CHECKS: [(&str, &str, Check); 20] = [
     ("lease", "no lease has come close to expiring", lease),
     ("orphans", "no orphaned units or volumes", orphans),
 ];
-type Check = fn(&Host, &Cluster) -> Vec<Verdict>;
+type Check = fn(&Host, &ClusterFacts) -> Vec<CheckVerdict>;
 
 /// The values from which a check reports a warning, and a fault.
 #[derive(Clone, Copy)]
@@ -57,7 +57,7 @@ const SOFTDOG: &str = "Software Watchdog";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Severity {
+pub enum CheckSeverity {
     Ok,
     /// The host works, but is less robust than it could be.
     Warning,
@@ -69,14 +69,14 @@ pub enum Severity {
 pub struct Finding {
     pub host: String,
     pub check: &'static str,
-    pub severity: Severity,
+    pub severity: CheckSeverity,
     pub found: String,
     /// `None` if the check passed.
     pub fix: Option<String>,
 }
 
 /// A check's severity, observation and remedy.
-pub struct Verdict(Severity, String, String);
+pub struct CheckVerdict(CheckSeverity, String, String);
 
 pub struct Host {
     node: proto::Node,
@@ -85,7 +85,7 @@ pub struct Host {
     clock_offset_ms: (i64, i64),
 }
 
-pub struct Cluster {
+pub struct ClusterFacts {
     hosts: Vec<Result<Host, (proto::Node, Status)>>,
     volumes: Vec<proto::Volumes>,
     /// The median of the hosts' clock offsets, and the median MTU of each bridge.
@@ -107,7 +107,7 @@ impl Host {
     }
 }
 
-impl Cluster {
+impl ClusterFacts {
     pub fn new(hosts: Vec<Result<Host, (proto::Node, Status)>>, volumes: Vec<proto::Volumes>) -> Self {
         let examined = || hosts.iter().flatten();
         let mut mtus: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -125,13 +125,13 @@ impl Cluster {
 
     pub fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
-        let mut add = |node: &proto::Node, check, Verdict(severity, found, fix)| {
+        let mut add = |node: &proto::Node, check, CheckVerdict(severity, found, fix)| {
             findings.push(Finding {
                 host: node.name.clone(),
                 check,
                 severity,
                 found,
-                fix: (severity > Severity::Ok).then_some(fix),
+                fix: (severity > CheckSeverity::Ok).then_some(fix),
             });
         };
         for host in &self.hosts {
@@ -174,30 +174,30 @@ fn median<T: Ord + Copy + Default>(mut all: Vec<T>) -> T {
     all.get(all.len() / 2).copied().unwrap_or_default()
 }
 
-fn ok(found: impl Into<String>) -> Verdict {
-    Verdict(Severity::Ok, found.into(), String::new())
+fn ok(found: impl Into<String>) -> CheckVerdict {
+    CheckVerdict(CheckSeverity::Ok, found.into(), String::new())
 }
 
-fn warning(found: impl Into<String>, fix: impl Into<String>) -> Verdict {
-    Verdict(Severity::Warning, found.into(), fix.into())
+fn warning(found: impl Into<String>, fix: impl Into<String>) -> CheckVerdict {
+    CheckVerdict(CheckSeverity::Warning, found.into(), fix.into())
 }
 
-fn fault(found: impl Into<String>, fix: impl Into<String>) -> Verdict {
-    Verdict(Severity::Fault, found.into(), fix.into())
+fn fault(found: impl Into<String>, fix: impl Into<String>) -> CheckVerdict {
+    CheckVerdict(CheckSeverity::Fault, found.into(), fix.into())
 }
 
-fn graded(number: u64, Thresholds { warns, fails }: Thresholds, found: String, fix: &str) -> Vec<Verdict> {
+fn graded(number: u64, Thresholds { warns, fails }: Thresholds, found: String, fix: &str) -> Vec<CheckVerdict> {
     let severity = if number >= fails {
-        Severity::Fault
+        CheckSeverity::Fault
     } else if number >= warns {
-        Severity::Warning
+        CheckSeverity::Warning
     } else {
-        Severity::Ok
+        CheckSeverity::Ok
     };
-    vec![Verdict(severity, found, fix.to_owned())]
+    vec![CheckVerdict(severity, found, fix.to_owned())]
 }
 
-fn or_ok(wrong: impl Iterator<Item = Verdict>, found: &str) -> Vec<Verdict> {
+fn or_ok(wrong: impl Iterator<Item = CheckVerdict>, found: &str) -> Vec<CheckVerdict> {
     let wrong: Vec<_> = wrong.collect();
     if wrong.is_empty() { vec![ok(found)] } else { wrong }
 }
@@ -208,7 +208,7 @@ fn tenths(thousandths: u64) -> String {
 }
 
 /// Checks clock skew. Leases do not depend on wall clocks, but certificates, schedules and log ordering do.
-fn clock(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
+fn clock(host: &Host, cluster: &ClusterFacts) -> Vec<CheckVerdict> {
     let ahead = host.clock_offset_ms.0.saturating_sub(cluster.clock_offset_ms.1);
     let behind = cluster.clock_offset_ms.0.saturating_sub(host.clock_offset_ms.1);
     let skew = u64::try_from(ahead.max(behind)).unwrap_or_default();
@@ -220,7 +220,7 @@ fn clock(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     graded(skew, SKEW_MS, found, "set services.timesyncd.enable, and see `timedatectl timesync-status` on the host")
 }
 
-fn watchdog(host: &Host, _: &Cluster) -> Vec<Verdict> {
+fn watchdog(host: &Host, _: &ClusterFacts) -> Vec<CheckVerdict> {
     if host.node.is_witness() {
         return vec![ok("a witness needs no fence")];
     }
@@ -258,7 +258,7 @@ pub(crate) fn watchdog_flaw(active: &[String]) -> Option<(&'static str, &'static
     }
 }
 
-fn kvm(host: &Host, _: &Cluster) -> Vec<Verdict> {
+fn kvm(host: &Host, _: &ClusterFacts) -> Vec<CheckVerdict> {
     if host.node.is_witness() {
         return vec![ok("a witness needs no KVM")];
     }
@@ -276,7 +276,7 @@ fn kvm(host: &Host, _: &Cluster) -> Vec<Verdict> {
     }]
 }
 
-fn bridge(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
+fn bridge(host: &Host, cluster: &ClusterFacts) -> Vec<CheckVerdict> {
     let judge = |proto::Bridge { name, exists, up, uplinks, .. }: &proto::Bridge| match (exists, up) {
         (false, _) => fault(
             format!("bridge {name} does not exist, so VMs with a tap cannot start on the host"),
@@ -297,7 +297,7 @@ fn bridge(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     or_ok(host.facts.bridges.iter().map(judge), "no bridge is configured")
 }
 
-fn mtu(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
+fn mtu(host: &Host, cluster: &ClusterFacts) -> Vec<CheckVerdict> {
     let judge = |bridge: &proto::Bridge| {
         let proto::Bridge { name, mtu, uplinks, .. } = bridge;
         let usual = cluster.mtus[name];
@@ -322,7 +322,7 @@ fn mtu(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
 }
 
 /// Checks fsync latency. Every cluster change waits for the servers' disks; workers have no WAL.
-fn fsync(host: &Host, _: &Cluster) -> Vec<Verdict> {
+fn fsync(host: &Host, _: &ClusterFacts) -> Vec<CheckVerdict> {
     let proto::Examination { fsync_us, fsync_fault, .. } = &host.facts;
     if !fsync_fault.is_empty() {
         return vec![fault(
@@ -341,7 +341,7 @@ pub(crate) fn used_percent(total: u64, free: u64) -> u64 {
     total.saturating_sub(free).saturating_mul(100) / total.max(1)
 }
 
-fn disk(host: &Host, _: &Cluster) -> Vec<Verdict> {
+fn disk(host: &Host, _: &ClusterFacts) -> Vec<CheckVerdict> {
     let proto::Examination { disk_bytes, free_disk_bytes, .. } = host.facts;
     let percent = used_percent(disk_bytes, free_disk_bytes);
     let found = format!("the disk of the data directory is {percent} % full, with {} MiB free", free_disk_bytes >> 20);
@@ -353,7 +353,7 @@ fn disk(host: &Host, _: &Cluster) -> Vec<Verdict> {
     )
 }
 
-fn ports(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
+fn ports(host: &Host, cluster: &ClusterFacts) -> Vec<CheckVerdict> {
     // A server that no host can reach is reported once, not once per host.
     let unreached = host.facts.unreached.iter().filter_map(|proto::Verdict { node, obstacle }| {
         let address = &cluster.hosts.iter().flatten().find(|other| other.node.name == *node)?.node.address;
@@ -371,7 +371,7 @@ fn ports(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     or_ok(unreached.chain(own), "the host can reach all servers that are up")
 }
 
-fn certificates(host: &Host, _: &Cluster) -> Vec<Verdict> {
+fn certificates(host: &Host, _: &ClusterFacts) -> Vec<CheckVerdict> {
     let facts = &host.facts;
     let judge = |name: &str, expires: u64, fix: &str| match expires.checked_sub(facts.answered_at) {
         None => fault(format!("{name} has expired"), fix),
@@ -389,7 +389,7 @@ fn certificates(host: &Host, _: &Cluster) -> Vec<Verdict> {
     std::iter::once(own).chain(given).collect()
 }
 
-fn versions(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
+fn versions(host: &Host, cluster: &ClusterFacts) -> Vec<CheckVerdict> {
     let proto::Examination { version, agent_level, fence_level, .. } = &host.facts;
     let found = format!("the host runs Blixard {version} (feature level {agent_level})");
     vec![if host.release() < cluster.newest {
@@ -404,7 +404,7 @@ fn versions(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     }]
 }
 
-fn lease(host: &Host, _: &Cluster) -> Vec<Verdict> {
+fn lease(host: &Host, _: &ClusterFacts) -> Vec<CheckVerdict> {
     let judge = |proto::LeaseMargin { least_ms, usual_ms }| {
         let found = format!(
             "the lease margin dropped to {} s at its lowest; {} s is normal",
@@ -417,7 +417,7 @@ fn lease(host: &Host, _: &Cluster) -> Vec<Verdict> {
     vec![host.facts.lease.map_or_else(|| ok("the host holds no lease"), judge)]
 }
 
-fn orphans(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
+fn orphans(host: &Host, cluster: &ClusterFacts) -> Vec<CheckVerdict> {
     let units = host.facts.orphans.iter().map(|instance| {
         fault(
             format!("{instance} has an active unit on the host, but is not placed there"),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use blixard_cluster::pki::{
     self, Authority, AuthorityError, HostKey, IdentityError, JoinToken, NodeIdentity, NodeKey, Secrets,
 };
-use blixard_cluster::store::{Store, StoreError};
+use blixard_cluster::store::{StateStore, StoreError};
 use blixard_cluster::transport::{
     BootstrapDecision, JoinParams, Joined, Member, MemberDirectory, ProbeResult, TwoClusters, decide, join,
     join_declared, probe_servers, redeem,
@@ -104,7 +104,7 @@ impl Enrollment {
     pub async fn load_or_enroll(
         config: &Config,
         secrets: Option<&Secrets>,
-        store: &mut Store,
+        store: &mut StateStore,
         stored: Option<Vec<u8>>,
         understands: Level,
         on_wait: impl Fn(String),
@@ -149,7 +149,7 @@ impl Enrollment {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn persist_for_rejoin(&self, store: &mut Store) -> Result<(), EnrollmentError> {
+    pub fn persist_for_rejoin(&self, store: &mut StateStore) -> Result<(), EnrollmentError> {
         let NodeIdentity { cluster, epoch: was_in, .. } = self.identity;
         let key = self.identity.key().map_err(EnrollmentError::Identity)?.encode();
         store
@@ -170,7 +170,7 @@ impl Enrollment {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn persist(&self, config: &Config, store: &mut Store) -> Result<(), EnrollmentError> {
+    pub fn persist(&self, config: &Config, store: &mut StateStore) -> Result<(), EnrollmentError> {
         store.set_identity(&self.encode(config)).map_err(EnrollmentError::Persist)
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, now};
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_model::types::{NodeId, NodeName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::rpc::Rpc;
@@ -16,7 +16,7 @@ use futures_util::future::select_all;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::api::Service;
+use crate::api::ApiService;
 use crate::api::handlers::host_reports::MAX_ENTRIES;
 use crate::api::handlers::instance::call_server;
 use crate::config::Config;
@@ -47,7 +47,7 @@ const WARM_UP: Duration = Duration::from_secs(60);
 pub struct Reporter {
     handle: Handle,
     config: Config,
-    api: Service,
+    api: ApiService,
     volumes: watch::Receiver<proto::VolumeReport>,
     suspension: watch::Receiver<Option<proto::Suspension>>,
     routes: watch::Receiver<Vec<proto::ProviderRoute>>,
@@ -57,11 +57,11 @@ pub struct Reporter {
 }
 
 /// Starts the tasks that observe this host. The report also includes the `problems` of other tasks.
-pub fn observe<U: Units>(
+pub fn observe<U: HostUnits>(
     handle: &Handle,
     units: &Arc<U>,
     config: &Config,
-    api: &Service,
+    api: &ApiService,
     routes: watch::Receiver<Vec<proto::ProviderRoute>>,
     mut problems: Vec<watch::Receiver<Vec<Problem>>>,
     tasks: &mut JoinSet<()>,

@@ -20,7 +20,7 @@ use http::{StatusCode, header};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use crate::api::{ApiRouter, Service};
+use crate::api::{ApiRouter, ApiService};
 
 mod cluster;
 mod host;
@@ -33,7 +33,7 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct ScrapeState {
-    api: Service,
+    api: ApiService,
     host: NodeName,
     run_dir: RunDir,
     /// Serialises scrapes, so that they cannot occupy both runtime threads.
@@ -41,14 +41,14 @@ struct ScrapeState {
 }
 
 /// Returns the routes for `/metrics` and `/health`.
-pub fn routes(api: Service, host: NodeName, run_dir: RunDir) -> Router {
+pub fn routes(api: ApiService, host: NodeName, run_dir: RunDir) -> Router {
     let scraped = Arc::new(ScrapeState { api: api.clone(), host, run_dir, permit: Semaphore::new(1) });
     Router::new().route("/metrics", get(scrape)).with_state(scraped).merge(health(api))
 }
 
 /// Returns the `/health` route: is this agent a member with a leader? It is unauthenticated, so it reveals no names.
-pub fn health(api: Service) -> Router {
-    let handler = async |State(api): State<Service>| match api.member_status() {
+pub fn health(api: ApiService) -> Router {
+    let handler = async |State(api): State<ApiService>| match api.member_status() {
         Ok(own) if own.raft_status.has_quorum() => (StatusCode::OK, "ok\n"),
         Ok(_) => (StatusCode::SERVICE_UNAVAILABLE, "this host has no leader; see `blixard status`\n"),
         Err(_) => {

@@ -13,7 +13,7 @@ use blixard_host::net::exchange::{self, NetworkStatus};
 use blixard_host::net::guests;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_model::firewall::FirewallReport;
-use blixard_model::network::{Directory, Endpoint, PathFault, Tunnel};
+use blixard_model::network::{Directory, PathFault, TunnelEndpoint, TunnelRegistration};
 use blixard_model::service::ServiceReport;
 use blixard_model::types::{Address, BootTime, Need, NetworkName, NodeId, NodeName, VmName};
 use blixard_proto::api::{Problem, ProviderRoute};
@@ -33,30 +33,30 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the host registers.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct Facts {
-    endpoint: Option<Endpoint>,
+pub struct RegisteredFacts {
+    endpoint: Option<TunnelEndpoint>,
     faults: BTreeMap<NodeId, PathFault>,
     networks: BTreeSet<NetworkName>,
     pub services: Option<Box<ServiceReport>>,
     pub firewalls: Option<Box<FirewallReport>>,
 }
 
-pub struct Outputs {
-    pub facts: watch::Receiver<Facts>,
+pub struct NetworkOutputs {
+    pub facts: watch::Receiver<RegisteredFacts>,
     pub problems: watch::Receiver<Vec<Problem>>,
     pub routes: watch::Receiver<Vec<ProviderRoute>>,
     /// As the network service and the launchers have it.
     pub directory: watch::Receiver<Directory>,
 }
 
-impl Facts {
+impl RegisteredFacts {
     /// Returns the private networks that work, including those that no VM needs yet.
     pub fn met_needs(&self) -> impl Iterator<Item = Need> {
         self.networks.iter().cloned().map(Need::Network)
     }
 
-    pub fn tunnel(&self) -> Option<Box<Tunnel>> {
-        Some(Box::new(Tunnel { endpoint: self.endpoint?, faults: self.faults.clone() }))
+    pub fn tunnel(&self) -> Option<Box<TunnelRegistration>> {
+        Some(Box::new(TunnelRegistration { endpoint: self.endpoint?, faults: self.faults.clone() }))
     }
 }
 
@@ -71,7 +71,7 @@ struct Network {
     /// The peers' addresses that have a host name, and the IP addresses of these.
     names: watch::Sender<BTreeSet<Address>>,
     resolved: watch::Sender<BTreeMap<Address, Address>>,
-    facts: watch::Sender<Facts>,
+    facts: watch::Sender<RegisteredFacts>,
     problems: watch::Sender<Vec<Problem>>,
     routes: watch::Sender<Vec<ProviderRoute>>,
 }
@@ -83,9 +83,9 @@ pub fn spawn(
     run_dir: RunDir,
     mut registered: watch::Receiver<bool>,
     tasks: &mut JoinSet<()>,
-) -> Outputs {
+) -> NetworkOutputs {
     let network = Network::load(run_dir);
-    let outputs = Outputs {
+    let outputs = NetworkOutputs {
         facts: network.facts.subscribe(),
         problems: network.problems.subscribe(),
         routes: network.routes.subscribe(),
@@ -186,12 +186,12 @@ impl Network {
     fn load(run_dir: RunDir) -> Self {
         let directory = exchange::directory(&run_dir).ok().flatten().unwrap_or_default();
         let status = NetworkStatus::read(&run_dir);
-        let facts = Facts {
+        let facts = RegisteredFacts {
             endpoint: status.endpoint,
             faults: directory.peers.iter().filter_map(|(node, peer)| Some((*node, peer.fault?))).collect(),
             services: service_report(&status, &directory, boot_time::now()),
             firewalls: firewall_report(&status, None),
-            ..Facts::default()
+            ..RegisteredFacts::default()
         };
         let routes = watch::Sender::new(provider_routes(&status, &directory, boot_time::now()));
 
@@ -208,7 +208,7 @@ impl Network {
         }
     }
 
-    fn update_facts(&self, change: impl FnOnce(&mut Facts)) {
+    fn update_facts(&self, change: impl FnOnce(&mut RegisteredFacts)) {
         let mut facts = self.facts.borrow().clone();
         change(&mut facts);
         replace(&self.facts, facts);

@@ -27,10 +27,10 @@ use blixard_proto::api::{self as proto, Problem};
 use futures_util::future::join_all;
 use tokio::sync::watch;
 
-use crate::api::Service;
+use crate::api::ApiService;
 use crate::api::middleware::audit;
 use crate::config::Config;
-use crate::config::notifications::{HEARTBEAT, Notifications};
+use crate::config::notifications::{HEARTBEAT, NotificationSettings};
 
 pub(crate) mod agent_failure;
 mod alerts;
@@ -46,9 +46,9 @@ mod tracker;
 
 use dispatcher::Dispatcher;
 use leader::Leadership;
-use ledger::Store;
+use ledger::LedgerStore;
 use local::LocalWatch;
-use message::{Message, Origin};
+use message::{NotificationMessage, Origin};
 
 /// The interval between checks for problems and for deliveries that are due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,11 +56,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The settings and the records of this host.
 pub struct Notifier {
     host: NodeName,
-    settings: Notifications,
+    settings: NotificationSettings,
     /// The messages about the cluster. Every server has a copy, even one without targets.
-    cluster: Store,
+    cluster: LedgerStore,
     /// The messages of this host about itself.
-    local: Store,
+    local: LedgerStore,
     /// The failing targets, for `status`.
     problems: watch::Sender<Vec<Problem>>,
 }
@@ -71,8 +71,8 @@ impl Notifier {
         Self {
             host: config.name().clone(),
             settings: config.notifications.clone(),
-            cluster: Store::open(directory.join("cluster.json")),
-            local: Store::open(directory.join("host.json")),
+            cluster: LedgerStore::open(directory.join("cluster.json")),
+            local: LedgerStore::open(directory.join("host.json")),
             problems: watch::Sender::default(),
         }
     }
@@ -100,7 +100,7 @@ impl Notifier {
 
     /// Tries each target and the heartbeat once.
     pub async fn test(&self, cluster: String) -> Vec<proto::NotificationResult> {
-        let message = Message::test(&self.origin(cluster)).with_link(self.settings.web_url.as_deref());
+        let message = NotificationMessage::test(&self.origin(cluster)).with_link(self.settings.web_url.as_deref());
         let try_one = async |listed: proto::NotificationResult| {
             let result = match self.settings.targets.get(&listed.target) {
                 Some(target) => delivery::send(target, &message).await,
@@ -122,7 +122,7 @@ impl Notifier {
     }
 
     /// Runs until the task is aborted or the node stops. Returns at once if nothing is configured.
-    pub async fn run(self: Arc<Self>, handle: Handle, api: Service) {
+    pub async fn run(self: Arc<Self>, handle: Handle, api: ApiService) {
         if self.list().is_empty() || handle.wait_for_cluster().await.is_err() {
             return;
         }

@@ -16,12 +16,12 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A connection to the API.
-pub trait Transport:
+pub trait ApiTransport:
     GrpcService<tonic::body::Body, ResponseBody: Body<Data = Bytes, Error = Status> + Send + 'static> + Clone
 {
 }
 
-impl<T> Transport for T where
+impl<T> ApiTransport for T where
     T: GrpcService<tonic::body::Body, ResponseBody: Body<Data = Bytes, Error = Status> + Send + 'static> + Clone
 {
 }
@@ -36,7 +36,7 @@ pub struct PowerOffError {
 ///
 /// # Errors
 /// An instance may still be running. Its ordinary stop remains in effect.
-pub async fn power_off(client: &ApiClient<impl Transport>, vm: &str) -> Result<(), PowerOffError> {
+pub async fn power_off(client: &ApiClient<impl ApiTransport>, vm: &str) -> Result<(), PowerOffError> {
     let instances = stopping(client.clone(), vm).await;
     let instances = instances.map_err(|status| PowerOffError { causes: vec![format!("{vm}: {}", cause(&status))] })?;
     let requests: Vec<_> = instances.iter().map(|one| power_off_one(client.clone(), one.clone())).collect();
@@ -55,7 +55,7 @@ fn cause(status: &Status) -> String {
 }
 
 /// Returns the instances of `vm` that may be stopping. The state of an instance on an unreachable host is unknown.
-async fn stopping(mut client: ApiClient<impl Transport>, vm: &str) -> Result<Vec<proto::Instance>, Status> {
+async fn stopping(mut client: ApiClient<impl ApiTransport>, vm: &str) -> Result<Vec<proto::Instance>, Status> {
     let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
     let status = client.status(request).await?.into_inner();
     if !status.cluster.is_some_and(|cluster| cluster.quorum) {
@@ -68,7 +68,7 @@ async fn stopping(mut client: ApiClient<impl Transport>, vm: &str) -> Result<Vec
 }
 
 /// Repeats the request until the host accepts it or this generation is no longer stopping.
-async fn power_off_one(mut client: ApiClient<impl Transport>, instance: proto::Instance) -> Result<(), Status> {
+async fn power_off_one(mut client: ApiClient<impl ApiTransport>, instance: proto::Instance) -> Result<(), Status> {
     let proto::Instance { name, vm, node, generation, .. } = instance;
     let request = proto::PowerOffInstanceRequest { host: node, instance: name.clone(), generation };
     let begun = Instant::now();

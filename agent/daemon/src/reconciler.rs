@@ -12,7 +12,7 @@ use blixard_cluster::server::{Handle, ProposeError, now};
 use blixard_core::reconcile::{self, KnownAttempts, UnitAction};
 use blixard_core::state::State;
 use blixard_host::health::HealthChecks;
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_model::command::{Command, InstancePhase, TaskReport, TraceParent, VmReport};
 use blixard_model::network::Directory;
 use blixard_model::refusal::RefusalReason;
@@ -45,7 +45,7 @@ pub mod suspension;
 pub mod upgrade_probe;
 mod volume_scan;
 
-use attempts::{Attempt, Attempts, Finished};
+use attempts::{Attempt, Attempts, FinishedAttempt};
 use cleanup::{Cleanup, HasDeparted};
 use data_examination::DataExamination;
 use firewalls::FirewallWait;
@@ -115,7 +115,7 @@ pub struct Parts {
 ///
 /// Changes nothing until this node has applied everything acknowledged before the agent started, because an older state
 /// may lack VMs that legitimately run here.
-pub async fn run<U: Units>(handle: Handle, units: Arc<U>, parts: Parts) {
+pub async fn run<U: HostUnits>(handle: Handle, units: Arc<U>, parts: Parts) {
     let Parts { held, order, has_departed, forced_stops, liveness, relay, reboot, route_check, directory, pulse } =
         parts;
     loop {
@@ -161,7 +161,7 @@ pub async fn run<U: Units>(handle: Handle, units: Arc<U>, parts: Parts) {
 }
 
 /// Stops all units on a host that was removed from the cluster.
-pub async fn stop_all<U: Units>(own: NodeId, units: &Arc<U>) {
+pub async fn stop_all<U: HostUnits>(own: NodeId, units: &Arc<U>) {
     let mut attempts = Attempts::default();
     let mut unit_changes = units.changes();
 
@@ -198,12 +198,12 @@ pub async fn stop_all<U: Units>(own: NodeId, units: &Arc<U>) {
 }
 
 /// Starts all attempts concurrently, because a guest may take minutes to start or stop.
-fn spawn_attempts<U: Units>(
+fn spawn_attempts<U: HostUnits>(
     chosen: Vec<Attempt>,
     trace_of: impl Fn(&InstanceId) -> Option<TraceParent>,
     forced_stops: &ForcedStops,
     units: &Arc<U>,
-    changing: &mut JoinSet<Finished>,
+    changing: &mut JoinSet<FinishedAttempt>,
 ) {
     for attempt in chosen {
         let units = Arc::clone(units);
@@ -279,7 +279,7 @@ struct Reconciler<U> {
     pulse: Pulse,
 }
 
-impl<U: Units> Reconciler<U> {
+impl<U: HostUnits> Reconciler<U> {
     /// Runs a pass after each event or deadline, until the node stops.
     async fn run(&mut self) {
         let mut changing = JoinSet::new();
@@ -482,7 +482,7 @@ impl<U: Units> Reconciler<U> {
         &mut self,
         observed: &Observed,
         has_scanned: bool,
-        changing: &mut JoinSet<Finished>,
+        changing: &mut JoinSet<FinishedAttempt>,
         reporting: &mut JoinSet<()>,
     ) {
         let known = self.attempts.known();
@@ -592,7 +592,7 @@ impl<U: Units> Reconciler<U> {
 }
 
 /// Proposes `update`, then the final saves of the `unsaved` instances. A later step reports their stops.
-async fn report<U: Units>(handle: Handle, units: Arc<U>, update: Option<Command>, unsaved: Vec<InstanceId>) {
+async fn report<U: HostUnits>(handle: Handle, units: Arc<U>, update: Option<Command>, unsaved: Vec<InstanceId>) {
     if let Some(update) = update {
         let error = match handle.propose(update).await {
             Ok(response) => response.reply.refusal().map(RefusalReason::one_line),

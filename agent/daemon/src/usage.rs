@@ -21,7 +21,7 @@ mod rates;
 mod ring;
 
 use history::{COARSE, DETAILED};
-pub use history::{History, Source};
+pub use history::{History, SampleSource};
 use rates::Rates;
 
 /// The interval at which expired files are removed, and how far the wall clock may stray from the monotonic one in it.

@@ -7,13 +7,13 @@ use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::state::InstanceState;
 use tonic::Status;
 
-use crate::power_off::Transport;
+use crate::power_off::ApiTransport;
 
 /// Starts `vm`, including the instances that have exited. Its other instances are not affected.
 ///
 /// # Errors
 /// An instance stays down.
-pub async fn start_vm(client: &ApiClient<impl Transport>, vm: &str) -> Result<(), Status> {
+pub async fn start_vm(client: &ApiClient<impl ApiTransport>, vm: &str) -> Result<(), Status> {
     let mut client = client.clone();
 
     // The status is read first, so that a guest that exits right after this start does not run twice.

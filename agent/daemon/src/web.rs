@@ -18,7 +18,7 @@ use tonic::transport::server::UdsConnectInfo;
 use tonic::{Code, Status};
 
 use crate::api::middleware::concurrency::WebStreamLimiter;
-use crate::api::{AuthenticatedApi, Credential, Service};
+use crate::api::{ApiService, AuthenticatedApi, CallerCredential};
 use crate::http_listener::Authenticated;
 
 mod actions;
@@ -41,7 +41,7 @@ const MAX_REQUEST_BYTES: usize = 64 << 10;
 pub const CA_PATH: &str = "/ca.pem";
 
 /// Returns the routes, which serve both the local socket and the user port.
-pub fn routes(api: Service, host: NodeName) -> Router {
+pub fn routes(api: ApiService, host: NodeName) -> Router {
     let own = api.clone();
     let authorities = async move || match own.identity() {
         Some(identity) => Ok(identity.authorities_pem()),
@@ -87,14 +87,14 @@ pub fn bearer(headers: &HeaderMap) -> Option<&str> {
 }
 
 /// Attaches the caller's [`AuthenticatedApi`] to a request. Rejects unauthenticated clients before reading the body.
-async fn authenticate(State((api, host)): State<(Service, NodeName)>, mut request: Request, next: Next) -> Response {
+async fn authenticate(State((api, host)): State<(ApiService, NodeName)>, mut request: Request, next: Next) -> Response {
     let extensions = request.extensions();
     let account = extensions.get::<UdsConnectInfo>().and_then(|socket| socket.peer_cred);
     let password = || CredentialHash::Password(password_hash(bearer(request.headers()).unwrap_or_default()));
     let sudo_user = request.headers().get(SUDO_USER).and_then(|name| name.to_str().ok()).map(str::to_owned);
     let credential = match account {
-        Some(account) => Credential::Local { uid: account.uid(), host, sudo_user },
-        None => Credential::User(extensions.get().copied().unwrap_or_else(password)),
+        Some(account) => CallerCredential::Local { uid: account.uid(), host, sudo_user },
+        None => CallerCredential::User(extensions.get().copied().unwrap_or_else(password)),
     };
     let caller_api = AuthenticatedApi::new(api, credential);
     if account.is_none()

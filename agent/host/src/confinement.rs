@@ -39,7 +39,7 @@ pub use domain::Signals;
 pub use gap::{Gap, GapRecord, gaps_of, instances_by_gap, instances_by_unknown_paths};
 use host_namespace::HostNamespace;
 use links::{LinkError, LinkPolicy};
-use root::{Entry, Layout, RootError};
+use root::{RootEntry, RootError, RootLayout};
 
 /// What every view has, as far as the host has it. Each unit has its own `/tmp` and `/var/tmp`.
 const SYSTEM: &str = "/bin /dev /lib /lib32 /lib64 /nix/store /proc /sbin /sys /tmp /usr /var/tmp \
@@ -220,13 +220,14 @@ impl Confinement {
     }
 
     /// Decides what is at each path of the view.
-    fn layout(&self) -> Layout {
+    fn layout(&self) -> RootLayout {
         let mut mounts: Vec<_> = self.shown.iter().filter_map(|path| self.find_existing(path)).collect();
         mounts.retain(|source| !self.is_forbidden(&source.path));
 
-        let mut layout = Layout::from([("/".into(), Entry::Empty), (SHARED_MEMORY.into(), Entry::SharedMemory)]);
+        let mut layout =
+            RootLayout::from([("/".into(), RootEntry::Empty), (SHARED_MEMORY.into(), RootEntry::SharedMemory)]);
         if !mounts.iter().any(|source| source.path.starts_with(TERMINALS)) {
-            layout.insert(TERMINALS.into(), Entry::Terminals);
+            layout.insert(TERMINALS.into(), RootEntry::Terminals);
         }
 
         let table = aliases::MountTable::read();
@@ -235,26 +236,29 @@ impl Confinement {
             for alias in
                 aliases.iter().filter(|alias| !self.is_own(alias)).filter_map(|alias| self.find_existing(alias))
             {
-                layout.insert(alias.path, if alias.entry.metadata.is_dir() { Entry::Empty } else { Entry::Closed });
+                layout.insert(
+                    alias.path,
+                    if alias.entry.metadata.is_dir() { RootEntry::Empty } else { RootEntry::Closed },
+                );
             }
         }
 
         for source in mounts {
-            layout.extend(source.links.into_iter().map(|link| (link.path, Entry::Link(link.target))));
-            layout.insert(source.path, Entry::Host(source.entry));
+            layout.extend(source.links.into_iter().map(|link| (link.path, RootEntry::Link(link.target))));
+            layout.insert(source.path, RootEntry::Host(source.entry));
         }
 
         // Only the units of VMs and tasks have the copy. Other views keep the file that the host has now.
         let copy = resolver::copy_in_unit();
         if copy.exists() {
-            layout.insert(resolver::ORIGINAL.into(), Entry::Link(copy));
+            layout.insert(resolver::ORIGINAL.into(), RootEntry::Link(copy));
         }
         layout
     }
 
     /// Returns a path in each file system that stays in use while the view exists, apart from those of the system.
-    fn used_paths(&self, layout: &Layout) -> Vec<PathBuf> {
-        let shown = layout.iter().filter(|(path, entry)| matches!(entry, Entry::Host(_)) && !is_of_system(path));
+    fn used_paths(&self, layout: &RootLayout) -> Vec<PathBuf> {
+        let shown = layout.iter().filter(|(path, entry)| matches!(entry, RootEntry::Host(_)) && !is_of_system(path));
         // The host's unmount does not propagate to a mount in which the view has hidden something.
         let covering = root::covering(layout).filter_map(Path::parent);
         let own = shown.map(|(path, _)| path.as_path()).chain(covering);

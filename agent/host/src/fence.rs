@@ -56,9 +56,9 @@ use rustix::time::{
 };
 use slice::Slice;
 pub use slice::{cgroup_root, is_empty, processes_of, unit_groups, vms_slice};
-use socket::{Client, Listener, MAX_CLIENTS, Received};
+use socket::{FenceCaller, Listener, MAX_CLIENTS, SocketRead};
 pub use socket::{FenceClientError, send_request};
-use systemd::Notifier;
+use systemd::FenceNotifier;
 use watchdog::{Device, NoWatchdog, Watchdog};
 
 use crate::run_dir::RunDir;
@@ -100,7 +100,7 @@ pub fn socket_path(run_dir: &Path) -> PathBuf {
 pub fn run(settings: FenceSettings) -> Result<(), FenceError> {
     let path = settings.socket.clone();
     let listener = Listener::bind(&path).map_err(|source| FenceError::Listen { path, source })?;
-    let mut systemd = Notifier::from_env();
+    let mut systemd = FenceNotifier::from_env();
     if let Err(error) = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE) {
         systemd.warn(format!("running without locked memory: {error}"));
     }
@@ -116,14 +116,14 @@ pub fn clear(settings: FenceSettings) {
     if settings.watchdog.is_none() {
         return;
     }
-    let mut process = prepare(settings, Notifier::journal_only());
+    let mut process = prepare(settings, FenceNotifier::journal_only());
     process.handle(now(), &FenceRequest::End, getpid());
     while let Some(wake) = step(&mut process) {
         std::thread::sleep(now().until(wake));
     }
 }
 
-fn prepare(settings: FenceSettings, mut systemd: Notifier) -> FenceProcess {
+fn prepare(settings: FenceSettings, mut systemd: FenceNotifier) -> FenceProcess {
     let FenceSettings { socket, control_groups, watchdog, hypervisor } = settings;
     if let Err(error) = priority::raise() {
         systemd.warn(format!("running without real-time priority: {error}"));
@@ -148,7 +148,7 @@ fn step(process: &mut FenceProcess) -> Option<BootTime> {
 /// Runs the event loop until shutdown is requested.
 fn serve(mut process: FenceProcess, listener: &Listener) -> io::Result<()> {
     let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
-    let mut clients = Vec::<Client>::new();
+    let mut clients = Vec::<FenceCaller>::new();
     let mut shutdown_clients = Vec::new();
     while let Some(wake) = step(&mut process) {
         let wake = clients.iter().map(|client| client.deadline).fold(wake, BootTime::min);
@@ -156,13 +156,13 @@ fn serve(mut process: FenceProcess, listener: &Listener) -> io::Result<()> {
         listener.accept(&mut clients, now());
         for client in std::mem::take(&mut clients) {
             match client.receive() {
-                Received::Request(request) => {
+                SocketRead::Request(request) => {
                     let reply = process.handle(now(), &request, client.pid);
                     if request == FenceRequest::End { shutdown_clients.push(client) } else { client.reply(&reply) }
                 }
-                Received::Unknown => client.reply(&FenceReply::Refused(FenceRefusal::Unknown)),
-                Received::Pending if now() < client.deadline => clients.push(client),
-                Received::Pending | Received::Closed => {}
+                SocketRead::Unknown => client.reply(&FenceReply::Refused(FenceRefusal::Unknown)),
+                SocketRead::Pending if now() < client.deadline => clients.push(client),
+                SocketRead::Pending | SocketRead::Closed => {}
             }
         }
     }
@@ -173,7 +173,7 @@ fn serve(mut process: FenceProcess, listener: &Listener) -> io::Result<()> {
 }
 
 /// Blocks until a client connects or sends a request, or until `wake`.
-fn wait(timer: &OwnedFd, wake: BootTime, listener: &Listener, clients: &[Client]) -> io::Result<()> {
+fn wait(timer: &OwnedFd, wake: BootTime, listener: &Listener, clients: &[FenceCaller]) -> io::Result<()> {
     const NANOS: u64 = 1_000_000_000;
     let part = |nanos: u64| i64::try_from(nanos).unwrap_or(i64::MAX);
     // Zero would disarm the timer.

@@ -29,9 +29,9 @@ mod readiness;
 mod serving;
 
 pub use liveness::{LivenessChecks, Suppressed, Verdicts};
-use readiness::Readiness;
+use readiness::GuestReadiness;
 
-use crate::guest::exec::{self, Connection, ExecError};
+use crate::guest::exec::{self, ExecConnection, ExecError};
 use crate::guest::units;
 use crate::run_dir;
 
@@ -179,7 +179,7 @@ impl HealthChecks {
     fn spawn(&self, id: &InstanceId, target: CheckTarget, unready: Option<Unready>) -> Probe<Option<Unready>> {
         let (failure_tx, status) = watch::channel(unready.clone());
         let find = guest_locator(&self.find, id);
-        let readiness = Readiness::new(&target.check, target.timing, unready);
+        let readiness = GuestReadiness::new(&target.check, target.timing, unready);
         save(&(self.find)(id).readiness, &readiness.phase());
         let checks = watch_readiness(target.clone(), find, readiness, failure_tx, self.changes.clone());
         let logs = save_unit_logs(guest_locator(&self.find, id), status.clone());
@@ -237,7 +237,7 @@ fn save(path: &Path, value: &impl Serialize) {
 async fn watch_readiness(
     CheckTarget { check, timing, service_ports, .. }: CheckTarget,
     find: impl Fn() -> GuestAccess,
-    mut readiness: Readiness,
+    mut readiness: GuestReadiness,
     failure_tx: watch::Sender<Option<Unready>>,
     changes_tx: watch::Sender<u64>,
 ) {
@@ -292,7 +292,7 @@ pub(crate) async fn run_check(
     let port = match &check.method {
         CheckMethod::Tcp(port) | CheckMethod::Http(port, _) => *port,
         CheckMethod::Exec(command) => {
-            let ran = exec::run(&find(), command, timeout, Connection::Shared).await;
+            let ran = exec::run(&find(), command, timeout, ExecConnection::Shared).await;
             return ran.map_err(|error| CheckError::from_command(check, error));
         }
     };

@@ -27,15 +27,15 @@ use blixard_model::types::InstanceId;
 use blixard_sys::durable;
 use rustix::fs::FlockOperation;
 
-use self::boot::Layout;
-pub use self::disk::{BOOT_DISK, FIRMWARE_VARIABLES, Selection};
-pub use self::error::SourceError;
+use self::boot::BootLayout;
+pub use self::disk::{BOOT_DISK, DiskSelection, FIRMWARE_VARIABLES};
+pub use self::error::ImportSourceError;
 use self::workspace::Workspace;
 use crate::account::{AccountError, AccountIds};
 use crate::run_dir::RunDir;
 use crate::shell::word;
 use crate::volumes::lock::VolumeLock;
-use crate::volumes::progress::Progress;
+use crate::volumes::progress::VolumeProgress;
 use crate::volumes::staging::Staged;
 use crate::volumes::{VolumeDir, VolumesError};
 
@@ -67,7 +67,7 @@ pub enum ImportError {
     )]
     Exists(PathBuf),
     #[error("cannot import {name}")]
-    Source { name: String, source: SourceError },
+    Source { name: String, source: ImportSourceError },
     #[error("cannot write {}\nhint: check free space, and that you are running as root", word(path))]
     Write { path: PathBuf, source: io::Error },
     #[error(transparent)]
@@ -90,7 +90,7 @@ pub struct ImportRequest {
     /// The volume's file name.
     pub image: String,
     /// Only for a disk.
-    pub selection: Selection,
+    pub selection: DiskSelection,
     /// Only for a directory.
     pub size_mib: Option<u64>,
     /// Whether the volume may exist. [`PreparedImport::replace`] then completes the import.
@@ -99,12 +99,12 @@ pub struct ImportRequest {
 
 /// The contents of a new volume.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Contents {
+pub struct VolumeContents {
     pub bytes: u64,
     /// The file system's type, if it is known.
     pub file_system: Option<String>,
     /// Only for a whole disk.
-    pub layout: Option<Layout>,
+    pub layout: Option<BootLayout>,
     /// What was left out, or could not be checked.
     pub warnings: Vec<String>,
 }
@@ -112,7 +112,7 @@ pub struct Contents {
 /// A verified volume that is not yet part of its instance. Dropping it deletes it.
 #[derive(Debug)]
 pub struct PreparedImport {
-    pub contents: Contents,
+    pub contents: VolumeContents,
     pub target: PathBuf,
     file: File,
     volumes: VolumeDir,
@@ -130,13 +130,13 @@ pub fn prepare_import(
     instance: &InstanceId,
     owner: &AccountIds,
     request: &ImportRequest,
-    progress: &Progress,
+    progress: &VolumeProgress,
 ) -> Result<PreparedImport, ImportError> {
     let image = &request.image;
     let is_name = (1..=MAX_IMAGE_NAME_BYTES).contains(&image.len()) && !image.contains(char::is_control);
     // The options of a VM with a disk image can name only `.img` files, so it could not use any other whole disk.
     let is_declarable =
-        request.selection != Selection::WholeDisk || Path::new(image).extension() == Some("img".as_ref());
+        request.selection != DiskSelection::WholeDisk || Path::new(image).extension() == Some("img".as_ref());
     if !is_name || !is_declarable || !VolumeDir::is_volume(image, u64::MAX) {
         return Err(ImportError::Image(image.clone()));
     }
@@ -218,15 +218,15 @@ impl PreparedImport {
     }
 }
 
-fn build(workspace: &Workspace<'_>, request: &ImportRequest) -> Result<(File, Contents), SourceError> {
+fn build(workspace: &Workspace<'_>, request: &ImportRequest) -> Result<(File, VolumeContents), ImportSourceError> {
     let ImportRequest { source: path, selection, size_mib, .. } = request;
-    let source = open(path).map_err(SourceError::Read)?;
-    let kind = source.metadata().map_err(SourceError::Read)?.file_type();
+    let source = open(path).map_err(ImportSourceError::Read)?;
+    let kind = source.metadata().map_err(ImportSourceError::Read)?.file_type();
 
     if kind.is_dir() {
-        if *selection != Selection::FileSystem {
-            let option = if matches!(selection, Selection::Partition(_)) { "--partition" } else { "--whole-disk" };
-            return Err(SourceError::Option { option, applies_to: "a disk" });
+        if *selection != DiskSelection::FileSystem {
+            let option = if matches!(selection, DiskSelection::Partition(_)) { "--partition" } else { "--whole-disk" };
+            return Err(ImportSourceError::Option { option, applies_to: "a disk" });
         }
         let file = workspace.create_file()?;
         let contents = directory::build(workspace, path, *size_mib, &file)?;
@@ -234,11 +234,14 @@ fn build(workspace: &Workspace<'_>, request: &ImportRequest) -> Result<(File, Co
     }
 
     if size_mib.is_some() {
-        return Err(SourceError::Option { option: "--size", applies_to: "a directory" });
+        return Err(ImportSourceError::Option { option: "--size", applies_to: "a directory" });
     }
     if kind.is_char_device() {
         let what = if source.is_terminal() { "a terminal" } else { "a character device" };
-        return Err(SourceError::Unsupported { what, hint: "specify a file, block device, pipe or directory".into() });
+        return Err(ImportSourceError::Unsupported {
+            what,
+            hint: "specify a file, block device, pipe or directory".into(),
+        });
     }
 
     let is_pipe = kind.is_fifo() || kind.is_socket();

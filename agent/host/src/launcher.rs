@@ -42,17 +42,17 @@ use std::process::Command;
 use backoff::RestartBackoff;
 use blixard_model::fence::{self, FenceReply, FenceRequest};
 use blixard_model::types::{Exit, Failover, Generation, InstanceId, InvalidValue, RestartPolicy, TaskId};
-use blixard_model::unit::{ExitRecord, Incoming, VmUnit};
+use blixard_model::unit::{ExitRecord, IncomingGuest, VmUnit};
 use error::RefusedStart;
 use migration::Reception;
-use ready::Notifier;
+use ready::StartNotifier;
 use run::Terminal;
 
 use crate::account::{self, AccountIds};
 use crate::fence::{processes_of, send_request};
 use crate::net::tap::Taps;
 use crate::process;
-use crate::run_dir::{self, FileError, InstalledVm, Lifetime, RunDir};
+use crate::run_dir::{self, FileError, FileLifetime, InstalledVm, RunDir};
 use crate::runner::Runner;
 use crate::runner::script::qemu::StartMode;
 
@@ -128,7 +128,7 @@ pub fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result
     check_restart_policy(id, unit, last_exit)?;
     check_backoff(run_dir, id)?;
 
-    run_dir.expire(id, Lifetime::Hypervisor).map_err(file_error(&id))?;
+    run_dir.expire(id, FileLifetime::Hypervisor).map_err(file_error(&id))?;
     if last_exit.is_some_and(|last| last.exit == Exit::NotStarted) {
         // Otherwise the runner's next exit could be mistaken for a launcher failure.
         run_dir::remove(&run_dir.vm_exit(id)).map_err(file_error(&id))?;
@@ -172,9 +172,9 @@ fn begin_run(
     run_dir: &RunDir,
     id: &InstanceId,
     installed: &InstalledVm,
-    incoming: Option<Incoming>,
+    incoming: Option<IncomingGuest>,
     has_run: bool,
-) -> Result<(Terminal, Start, Notifier), LauncherError> {
+) -> Result<(Terminal, Start, StartNotifier), LauncherError> {
     let unit = &installed.unit;
     if unit.failover == Failover::Automatic {
         request_fence_permission(run_dir, id, unit.generation)?;
@@ -212,7 +212,7 @@ fn record_not_started(path: &Path, generation: Generation) {
 }
 
 /// Execs the runner. Returns only on failure.
-fn execute_vm(installed: &InstalledVm, terminal: Terminal, start: Start, notifier: Notifier) -> LauncherError {
+fn execute_vm(installed: &InstalledVm, terminal: Terminal, start: Start, notifier: StartNotifier) -> LauncherError {
     let runner = Runner::of(&installed.unit.runner);
     let program = runner.run_program();
     let mut command = match start {

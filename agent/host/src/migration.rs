@@ -5,7 +5,7 @@
 //! | hold | written by | removed by |
 //! | --- | --- | --- |
 //! | `Sent` | the source's relay, before it confirms the pause | that relay after an abort, or the agent with the unit |
-//! | `Incoming` | the target's agent, before it starts the unit | the relay after the handover, or the agent with the unit |
+//! | `IncomingGuest` | the target's agent, before it starts the unit | the relay after the handover, or the agent with the unit |
 //!
 //! While there is one, the launcher neither boots nor resumes the guest.
 
@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use blixard_model::migration::Report;
+use blixard_model::migration::MigrationReport;
 use blixard_model::types::{Attempt, InstanceId};
-use blixard_model::unit::Incoming;
+use blixard_model::unit::IncomingGuest;
 use serde::{Deserialize, Serialize};
 
 use crate::run_dir::{self, FileError, RunDir};
@@ -26,7 +26,7 @@ pub enum MigrationHold {
     /// The target may have the complete guest.
     Sent(Attempt),
     /// The source may still be running the guest.
-    Incoming(Incoming),
+    Incoming(IncomingGuest),
 }
 
 impl MigrationHold {
@@ -38,7 +38,7 @@ impl MigrationHold {
 
     pub const fn attempt(&self) -> Attempt {
         match self {
-            Self::Sent(attempt) | Self::Incoming(Incoming { attempt, .. }) => *attempt,
+            Self::Sent(attempt) | Self::Incoming(IncomingGuest { attempt, .. }) => *attempt,
         }
     }
 }
@@ -60,16 +60,16 @@ pub fn holds(run_dir: &RunDir) -> BTreeMap<InstanceId, Attempt> {
 #[serde(default)]
 pub struct MigrationStatus {
     /// The report that the agent should propose.
-    pub report: Option<(Attempt, Report)>,
+    pub report: Option<(Attempt, MigrationReport)>,
     /// Known on the source, while it is sending.
-    pub progress: Option<Progress>,
-    /// Whether [`Report::Received`] may be proposed as [`Report::ReceivedMirrored`], which older agents cannot parse.
+    pub progress: Option<MigrationProgress>,
+    /// Whether [`MigrationReport::Received`] may be proposed as [`MigrationReport::ReceivedMirrored`], which older agents cannot parse.
     pub is_mirrored: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Progress {
+pub struct MigrationProgress {
     /// The memory that the current pass has yet to send.
     pub remaining_bytes: u64,
     pub total_bytes: u64,

@@ -20,7 +20,7 @@ mod roots;
 
 pub use archives::{Archives, PeerFuture};
 pub use copies::{PeerFetcher, StorePeers};
-use program::Program;
+use program::NixProgram;
 use roots::TempRoots;
 
 use crate::runner::Runner;
@@ -98,7 +98,7 @@ pub enum NixError {
 /// A [`NixStore`] that runs `nix-store`.
 #[derive(Debug)]
 pub struct NixCommand {
-    program: Program,
+    program: NixProgram,
     roots: PathBuf,
     download_timeout: Duration,
     /// `None` on a host whose system closure contains all runners.
@@ -118,7 +118,7 @@ impl NixCommand {
     /// Creates a store whose GC roots are in `roots`, a directory under `/nix/var/nix/gcroots` that is created on
     /// demand. `download_timeout` applies to each download.
     pub fn new(roots: impl Into<PathBuf>, download_timeout: Duration, copies: Option<PeerFetcher>) -> Self {
-        Self { program: Program(PathBuf::from("nix-store")), roots: roots.into(), download_timeout, copies }
+        Self { program: NixProgram(PathBuf::from("nix-store")), roots: roots.into(), download_timeout, copies }
     }
 
     /// Fetches a missing path from another host. Returns `None` if the path is present or peer fetching is disabled.
@@ -223,7 +223,7 @@ mod tests {
         let write = r#"printf '#!/bin/sh\n%s\n' "$1" > "$2" && chmod 755 "$2""#;
         let written = std::process::Command::new("sh").args(["-c", write, "sh", script]).arg(&program).status();
         assert!(written.unwrap().success());
-        NixCommand { program: Program(program), ..NixCommand::new(dir.join("roots"), Duration::from_secs(60), None) }
+        NixCommand { program: NixProgram(program), ..NixCommand::new(dir.join("roots"), Duration::from_secs(60), None) }
     }
 
     fn kept_by(store: &NixCommand, root: &str) -> PathBuf {
@@ -408,7 +408,7 @@ mod tests {
     async fn a_missing_nix_store_command_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = NixCommand::new(dir.path().join("roots"), Duration::from_secs(60), None);
-        store.program = Program(dir.path().join("nowhere"));
+        store.program = NixProgram(dir.path().join("nowhere"));
         let error = store.realise(&runner()).await.unwrap_err();
         assert!(error.to_string().contains("PATH"), "{error}");
     }

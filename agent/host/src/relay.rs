@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use blixard_model::migration;
-use blixard_model::replication::{CopyReport, Order, Orders};
+use blixard_model::replication::{CopyReport, ReplicationOrder, ReplicationOrders};
 use blixard_model::types::{Attempt, Hash, InstanceId};
 use serde::{Deserialize, Serialize};
 
@@ -27,9 +27,9 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct OrdersFile {
     /// Identifies the current boot of the host.
     pub boot: Hash,
-    pub orders: Orders,
+    pub orders: ReplicationOrders,
     #[serde(default)]
-    pub migrations: migration::Orders,
+    pub migrations: migration::MigrationOrders,
 }
 
 /// What the relay is doing for one instance.
@@ -40,7 +40,7 @@ pub struct ReplicationStatus {
     /// The report that the agent should propose.
     pub report: Option<(Attempt, CopyReport)>,
     /// The primary's resync in progress.
-    pub progress: Option<Progress>,
+    pub progress: Option<ReplicationProgress>,
     /// The volume data that the current or last resync has sent.
     pub sent_bytes: u64,
     /// Whether the guest's writes wait, because neither the standby nor a quorum responds.
@@ -58,7 +58,7 @@ pub struct ReplicationStatus {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Progress {
+pub struct ReplicationProgress {
     /// The bytes that have yet to be compared or sent.
     pub remaining_bytes: u64,
     /// The size of all volumes.
@@ -67,7 +67,7 @@ pub struct Progress {
 
 /// The first line of a connection to the control socket.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Request {
+pub enum ControlRequest {
     /// From here on, the client sends a byte after it has changed the orders, and the relay after any [`ReplicationStatus`] has
     /// changed.
     Watch,
@@ -75,8 +75,8 @@ pub enum Request {
     Diverge(InstanceId),
     /// Compares the instance's volumes with their copy. Closing the connection cancels the comparison.
     Verify(InstanceId),
-    /// From a launcher that can start QEMU paused. [`Response::StartPaused`] promises that the relay resumes the guest,
-    /// and [`Response::Done`] is as for `Diverge`.
+    /// From a launcher that can start QEMU paused. [`ControlResponse::StartPaused`] promises that the relay resumes the guest,
+    /// and [`ControlResponse::Done`] is as for `Diverge`.
     Start(InstanceId),
     /// Responds once the note of the instance's volumes precedes all further writes on their way to the standby. A relay
     /// of release 0.5.0 closes the connection.
@@ -84,9 +84,9 @@ pub enum Request {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Response {
+pub enum ControlResponse {
     Done,
-    Progress(Progress),
+    Progress(ReplicationProgress),
     Verified(Comparison),
     Failed(String),
     StartPaused,
@@ -166,7 +166,11 @@ pub fn statuses(run_dir: &RunDir) -> BTreeMap<InstanceId, ReplicationStatus> {
 /// # Errors
 /// See [`RelayError`].
 pub fn diverge(run_dir: &RunDir, instance: &InstanceId) -> Result<(), RelayError> {
-    if is_primary(run_dir, instance)? { call(run_dir, &Request::Diverge(instance.clone())).map(drop) } else { Ok(()) }
+    if is_primary(run_dir, instance)? {
+        call(run_dir, &ControlRequest::Diverge(instance.clone())).map(drop)
+    } else {
+        Ok(())
+    }
 }
 
 /// Like [`diverge`], for a hypervisor that can start paused. Its copy then stays in sync.
@@ -177,7 +181,7 @@ pub fn start(run_dir: &RunDir, instance: &InstanceId) -> Result<StartMode, Relay
     if !is_primary(run_dir, instance)? {
         return Ok(StartMode::Running);
     }
-    match call(run_dir, &Request::Start(instance.clone())) {
+    match call(run_dir, &ControlRequest::Start(instance.clone())) {
         Err(RelayError::Unreachable(_)) => diverge(run_dir, instance).map(|()| StartMode::Running),
         result => result,
     }
@@ -191,23 +195,23 @@ pub fn send_note(run_dir: &RunDir, instance: &InstanceId) -> Result<(), RelayErr
     if !is_primary(run_dir, instance)? {
         return Ok(());
     }
-    call(run_dir, &Request::SendNote(instance.clone())).map(drop)
+    call(run_dir, &ControlRequest::SendNote(instance.clone())).map(drop)
 }
 
 /// Returns whether the orders make this host the primary of `instance`.
 ///
 /// # Errors
-/// `Orders`.
+/// `ReplicationOrders`.
 pub fn is_primary(run_dir: &RunDir, instance: &InstanceId) -> Result<bool, RelayError> {
     let file = run_dir::read::<OrdersFile>(&run_dir.relay_orders()).map_err(RelayError::Orders)?;
-    Ok(matches!(file.as_ref().and_then(|file| file.orders.get(instance)), Some(Order::Primary(_))))
+    Ok(matches!(file.as_ref().and_then(|file| file.orders.get(instance)), Some(ReplicationOrder::Primary(_))))
 }
 
-fn call(run_dir: &RunDir, request: &Request) -> Result<StartMode, RelayError> {
+fn call(run_dir: &RunDir, request: &ControlRequest) -> Result<StartMode, RelayError> {
     match receive(&mut send(run_dir, request, DIVERGE_TIMEOUT)?) {
-        Ok(Response::Done) => Ok(StartMode::Running),
-        Ok(Response::StartPaused) => Ok(StartMode::Paused),
-        Ok(Response::Failed(why)) => Err(RelayError::Failed(why)),
+        Ok(ControlResponse::Done) => Ok(StartMode::Running),
+        Ok(ControlResponse::StartPaused) => Ok(StartMode::Paused),
+        Ok(ControlResponse::Failed(why)) => Err(RelayError::Failed(why)),
         Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(RelayError::Unreachable(error)),
         _ => Err(RelayError::NotRecorded),
     }
@@ -220,15 +224,15 @@ fn call(run_dir: &RunDir, request: &Request) -> Result<StartMode, RelayError> {
 pub fn verify(
     run_dir: &RunDir,
     instance: &InstanceId,
-    mut on_progress: impl FnMut(Progress) -> bool,
+    mut on_progress: impl FnMut(ReplicationProgress) -> bool,
 ) -> Result<Option<Comparison>, RelayError> {
-    let mut responses = send(run_dir, &Request::Verify(instance.clone()), PROGRESS_TIMEOUT)?;
+    let mut responses = send(run_dir, &ControlRequest::Verify(instance.clone()), PROGRESS_TIMEOUT)?;
     loop {
         match receive(&mut responses).map_err(RelayError::Unreachable)? {
-            Response::Verified(comparison) => return Ok(Some(comparison)),
-            Response::Failed(why) => return Err(RelayError::Failed(why)),
-            Response::Progress(progress) if !on_progress(progress) => return Ok(None),
-            Response::Progress(_) | Response::Done | Response::StartPaused => {}
+            ControlResponse::Verified(comparison) => return Ok(Some(comparison)),
+            ControlResponse::Failed(why) => return Err(RelayError::Failed(why)),
+            ControlResponse::Progress(progress) if !on_progress(progress) => return Ok(None),
+            ControlResponse::Progress(_) | ControlResponse::Done | ControlResponse::StartPaused => {}
         }
     }
 }
@@ -241,7 +245,7 @@ pub fn write_line(mut socket: &UnixStream, message: &impl Serialize) -> io::Resu
     socket.write_all((serde_json::to_string(message)? + "\n").as_bytes())
 }
 
-fn send(run_dir: &RunDir, request: &Request, timeout: Duration) -> Result<BufReader<UnixStream>, RelayError> {
+fn send(run_dir: &RunDir, request: &ControlRequest, timeout: Duration) -> Result<BufReader<UnixStream>, RelayError> {
     let attempt = || {
         let socket = UnixStream::connect(run_dir.relay_socket())?;
         socket.set_read_timeout(Some(timeout))?;
@@ -250,7 +254,7 @@ fn send(run_dir: &RunDir, request: &Request, timeout: Duration) -> Result<BufRea
     attempt().map_err(RelayError::Unreachable)
 }
 
-fn receive(responses: &mut BufReader<UnixStream>) -> io::Result<Response> {
+fn receive(responses: &mut BufReader<UnixStream>) -> io::Result<ControlResponse> {
     let mut line = String::new();
     responses.read_line(&mut line)?;
     Ok(serde_json::from_str(&line)?)

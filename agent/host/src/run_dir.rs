@@ -15,7 +15,7 @@ use blixard_model::types::{BootTime, Generation, InstanceId, StorePath, TaskId};
 use blixard_model::unit::{TaskUnit, VmUnit};
 use blixard_sys::atomic_file::{self, Readers};
 use blixard_sys::{if_exists, ignore_missing};
-pub(crate) use instance_files::Lifetime;
+pub(crate) use instance_files::FileLifetime;
 pub use run_file::{Raw, RunFile};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -24,7 +24,7 @@ use blixard_model::types::StorePath;
 use blixard_sys::input;
 
 pub use extensions::{Interface, SHARED_STORAGE};
-pub use metadata::{MACVTAPS, Share};
+pub use metadata::{MACVTAPS, VirtiofsShare};
 use script::Script;
 
 /// The only file that every runner has.

@@ -43,7 +43,7 @@ const ROOT: &str = "blixard";
 #[serde(default, rename_all = "camelCase")]
 pub struct SharedStorage {
     pub mount_point: PathBuf,
-    pub images: Vec<Image>,
+    pub images: Vec<SharedImage>,
     /// The sources of the instance's shares.
     pub directories: Vec<PathBuf>,
     /// The units of the virtiofs daemons that write to these directories.
@@ -52,7 +52,7 @@ pub struct SharedStorage {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Image {
+pub struct SharedImage {
     pub path: PathBuf,
     /// Whether the runner creates and formats the image if it is missing.
     pub auto_create: bool,
@@ -184,7 +184,7 @@ mod tests {
         let valid = read(r#"{"mountPoint":"/mnt","images":[{"path":"/mnt/a","autoCreate":true}],"later":1}"#);
         assert_eq!(
             valid.unwrap().unwrap().images,
-            [Image { path: "/mnt/a".into(), auto_create: true, read_only: false }]
+            [SharedImage { path: "/mnt/a".into(), auto_create: true, read_only: false }]
         );
         for json in [
             "{",

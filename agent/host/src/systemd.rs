@@ -1,7 +1,7 @@
 //! Observes and changes this host's units, in systemd and in the run directory.
 //!
 //! The units are instances of templates that the host's configuration installs. If the agent exits during a change,
-//! [`Units::observe`] shows the partial state, so the next reconcile completes the change.
+//! [`HostUnits::observe`] shows the partial state, so the next reconcile completes the change.
 
 mod bus;
 mod cleanup;
@@ -39,13 +39,13 @@ use bus::Bus;
 pub use bus::BusError;
 use clock::ClockSyncs;
 pub use error::UnitsError;
-pub use interface::Units;
+pub use interface::HostUnits;
 use migration::MobilityCache;
 use recent_exits::RecentExits;
 use runner_histories::RunnerHistories;
 use runners::Runners;
 pub use runners::{AbsentRunners, ClusterRunners, GuestRunners};
-use services::{Services, wait_for_start};
+use services::{SystemdServices, wait_for_start};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
@@ -85,7 +85,7 @@ const GUEST_MONITOR_UNIT: &str = "blixard-disk-watch.service";
 
 /// The host settings that apply to every unit.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct UnitSettings {
     pub run_dir: PathBuf,
     pub data_dir: PathBuf,
     /// The account that VMs run as.
@@ -99,13 +99,13 @@ pub struct Settings {
     pub backups: BackupSchedule,
 }
 
-/// The [`Units`] implementation that talks to PID 1 over the system bus.
+/// The [`HostUnits`] implementation that talks to PID 1 over the system bus.
 #[derive(Debug)]
 pub struct Systemd<N> {
-    settings: Settings,
+    settings: UnitSettings,
     run_dir: RunDir,
     runners: Runners<N>,
-    services: Services,
+    services: SystemdServices,
     volumes: VolumeDir,
     histories: RunnerHistories,
     stopped: RecentExits,
@@ -135,7 +135,7 @@ impl<N: NixStore> Systemd<N> {
     ///
     /// # Errors
     /// [`UnitsError::Connect`].
-    pub async fn connect(settings: Settings, nix: N) -> Result<Self, UnitsError> {
+    pub async fn connect(settings: UnitSettings, nix: N) -> Result<Self, UnitsError> {
         let bus = Bus::connect(&[
             VM_PREFIX,
             AUTO_PREFIX,
@@ -146,7 +146,7 @@ impl<N: NixStore> Systemd<N> {
         ])
         .await
         .map_err(|source| UnitsError::Connect { source })?;
-        let services = Services { bus, control_dir: settings.control_dir.clone() };
+        let services = SystemdServices { bus, control_dir: settings.control_dir.clone() };
         let volumes = VolumeDir::new(&settings.data_dir);
         let run_dir = RunDir::new(&settings.run_dir);
         update_groups(&run_dir, &settings.vms);
@@ -365,7 +365,7 @@ impl<N: NixStore> Systemd<N> {
     }
 }
 
-impl<N: NixStore> Units for Systemd<N> {
+impl<N: NixStore> HostUnits for Systemd<N> {
     async fn observe(&self) -> Result<Observed, UnitsError> {
         let observed = observe::observe(&self.services.bus, &self.run_dir, &self.runners.nix).await?;
         self.clocks.spawn_due(&self.run_dir, &observed);

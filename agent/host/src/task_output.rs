@@ -32,14 +32,14 @@ const SPACE_CHECK_BYTES: u64 = 1 << 20;
 const EXTENSION: &str = "output";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stream {
+pub enum OutputStream {
     Stdout,
     Stderr,
 }
 
 /// Why a recording has no more frames.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum End {
+pub enum RecordingEnd {
     Complete,
     /// The output exceeds [`MAX_BYTES`].
     TooLarge,
@@ -51,23 +51,23 @@ pub enum End {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    Data(Stream),
-    End(End),
+    Data(OutputStream),
+    End(RecordingEnd),
 }
 
 /// The kinds of frames, in the order of their codes, which start at 1. Append new kinds at the end.
 const KINDS: [Kind; 6] = [
-    Kind::Data(Stream::Stdout),
-    Kind::Data(Stream::Stderr),
-    Kind::End(End::Complete),
-    Kind::End(End::TooLarge),
-    Kind::End(End::NoSpace),
-    Kind::End(End::Interrupted),
+    Kind::Data(OutputStream::Stdout),
+    Kind::Data(OutputStream::Stderr),
+    Kind::End(RecordingEnd::Complete),
+    Kind::End(RecordingEnd::TooLarge),
+    Kind::End(RecordingEnd::NoSpace),
+    Kind::End(RecordingEnd::Interrupted),
 ];
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Chunk {
-    pub stream: Stream,
+pub struct OutputChunk {
+    pub stream: OutputStream,
     /// Unix time in microseconds.
     pub at: u64,
     pub data: Vec<u8>,
@@ -75,11 +75,11 @@ pub struct Chunk {
 
 /// Consecutive frames of a recording.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Batch {
-    pub chunks: Vec<Chunk>,
+pub struct FrameBatch {
+    pub chunks: Vec<OutputChunk>,
     /// The offset of the next frame.
     pub next: u64,
-    pub end: Option<End>,
+    pub end: Option<RecordingEnd>,
 }
 
 /// Returns the path of a task's recording. `tasks_dir` contains the working directories of tasks.
@@ -109,22 +109,22 @@ impl Writer {
     }
 
     /// Appends at most [`MAX_FRAME_BYTES`], or ends the recording if they do not fit.
-    pub fn append(&mut self, stream: Stream, at: u64, data: &[u8]) {
+    pub fn append(&mut self, stream: OutputStream, at: u64, data: &[u8]) {
         let Some(file) = &self.file else { return };
         let frame = frame(Kind::Data(stream), at, data);
         let length = self.length + frame.len() as u64;
         let checks_space = length / SPACE_CHECK_BYTES > self.length / SPACE_CHECK_BYTES;
         if length > self.max_bytes {
-            self.end(End::TooLarge);
+            self.end(RecordingEnd::TooLarge);
         } else if (checks_space && is_almost_full(file)) || file.write_all_at(&frame, self.length).is_err() {
-            self.end(End::NoSpace);
+            self.end(RecordingEnd::NoSpace);
         } else {
             self.length = length;
         }
     }
 
     /// Ends the recording, unless it has ended already.
-    pub fn end(&mut self, end: End) {
+    pub fn end(&mut self, end: RecordingEnd) {
         let Some(file) = self.file.take() else { return };
         // If this fails, readers find no end and report the recording as interrupted.
         let _ = file.set_len(self.length).and_then(|()| file.write_all_at(&frame(Kind::End(end), 0, &[]), self.length));
@@ -150,13 +150,13 @@ fn is_almost_full(file: &File) -> bool {
 ///
 /// # Errors
 /// The file does not exist or cannot be read.
-pub fn read(path: &Path, offset: u64, max_bytes: u64) -> io::Result<Batch> {
+pub fn read(path: &Path, offset: u64, max_bytes: u64) -> io::Result<FrameBatch> {
     let file = File::open(path)?;
     // Protects the recording from pruning, whatever the mount options are. A read-only disk is not pruned anyway.
     let _ = file.set_times(FileTimes::new().set_accessed(SystemTime::now()));
     let mut file = BufReader::new(file);
     file.seek(SeekFrom::Start(offset))?;
-    let mut batch = Batch { next: offset, ..Batch::default() };
+    let mut batch = FrameBatch { next: offset, ..FrameBatch::default() };
     while batch.end.is_none() && batch.next - offset < max_bytes {
         match read_frame(&mut file)? {
             Some(Frame::Data(chunk)) => {
@@ -171,8 +171,8 @@ pub fn read(path: &Path, offset: u64, max_bytes: u64) -> io::Result<Batch> {
 }
 
 enum Frame {
-    Data(Chunk),
-    End(End),
+    Data(OutputChunk),
+    End(RecordingEnd),
 }
 
 /// Reads one frame. Returns `None` if the input ends first.
@@ -186,10 +186,10 @@ fn read_frame(input: &mut impl io::Read) -> io::Result<Option<Frame>> {
             Some(&Kind::Data(stream)) if length <= MAX_FRAME_BYTES => {
                 let mut data = vec![0; length];
                 input.read_exact(&mut data)?;
-                Frame::Data(Chunk { stream, at: u64::from_le_bytes(at), data })
+                Frame::Data(OutputChunk { stream, at: u64::from_le_bytes(at), data })
             }
             Some(&Kind::End(end)) if length == 0 => Frame::End(end),
-            _ => Frame::End(End::Interrupted),
+            _ => Frame::End(RecordingEnd::Interrupted),
         })
     };
     match read() {
@@ -213,16 +213,17 @@ mod tests {
     fn a_reader_resumes_at_any_frame_and_gets_the_exact_bytes_of_each_stream() {
         let dir = tempfile::tempdir().unwrap();
         let (path, mut writer) = recording(dir.path(), 1);
-        let chunks = [(Stream::Stdout, b"a  \n\n\0\xff".to_vec()), (Stream::Stderr, vec![7; MAX_FRAME_BYTES])]
-            .map(|(stream, data)| Chunk { stream, at: 5, data });
-        for Chunk { stream, at, data } in &chunks {
+        let chunks =
+            [(OutputStream::Stdout, b"a  \n\n\0\xff".to_vec()), (OutputStream::Stderr, vec![7; MAX_FRAME_BYTES])]
+                .map(|(stream, data)| OutputChunk { stream, at: 5, data });
+        for OutputChunk { stream, at, data } in &chunks {
             writer.append(*stream, *at, data);
         }
         let first = read(&path, 0, 1).unwrap();
         let second = read(&path, first.next, u64::MAX).unwrap();
         assert_eq!(([first.chunks, second.chunks].concat(), second.end), (chunks.to_vec(), None));
-        writer.end(End::Complete);
-        assert_eq!(read(&path, second.next, 1).unwrap().end, Some(End::Complete));
+        writer.end(RecordingEnd::Complete);
+        assert_eq!(read(&path, second.next, 1).unwrap().end, Some(RecordingEnd::Complete));
     }
 
     #[test]
@@ -231,11 +232,11 @@ mod tests {
         let (path, mut writer) = recording(dir.path(), 1);
         writer.max_bytes = 40;
         for data in [&b"kept"[..], &[0; 40], b"x"] {
-            writer.append(Stream::Stdout, 0, data);
+            writer.append(OutputStream::Stdout, 0, data);
         }
-        writer.end(End::Complete);
+        writer.end(RecordingEnd::Complete);
         let cut = read(&path, 0, u64::MAX).unwrap();
-        assert_eq!((cut.chunks.len(), cut.end), (1, Some(End::TooLarge)));
+        assert_eq!((cut.chunks.len(), cut.end), (1, Some(RecordingEnd::TooLarge)));
         let bytes = fs::read(&path).unwrap();
         for length in 0..bytes.len() {
             fs::write(&path, &bytes[..length]).unwrap();
@@ -244,7 +245,7 @@ mod tests {
         }
         for damage in [[0; 20], [1; 20], [3; 20]] {
             fs::write(&path, damage).unwrap();
-            assert_eq!(read(&path, 0, u64::MAX).unwrap().end, Some(End::Interrupted));
+            assert_eq!(read(&path, 0, u64::MAX).unwrap().end, Some(RecordingEnd::Interrupted));
         }
     }
 }

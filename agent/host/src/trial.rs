@@ -41,7 +41,7 @@ pub use attach::{attach, login_key};
 pub use directory::{TrialDir, TrialName};
 use disk_server::DiskServer;
 use protocol::JOB_SOCKET;
-pub use protocol::{Failure, Plan, Report, Symptom, System, Test};
+pub use protocol::{SandboxPlan, SandboxReport, Symptom, System, Test, TrialFailure};
 use view::View;
 
 use crate::account::{AccountError, AccountIds, KVM_GROUP};
@@ -69,7 +69,7 @@ pub enum TrialError {
 /// One boot of a copy. Dropping it kills the copy, and deletes its files. Only its view keeps what it has written.
 pub struct Trial<'a> {
     directory: &'a TrialDir,
-    sandbox: Option<(UnixStream, Receiver<Report>)>,
+    sandbox: Option<(UnixStream, Receiver<SandboxReport>)>,
     /// Stops after the hypervisor.
     disks: Option<DiskServer>,
 }
@@ -97,7 +97,7 @@ impl<'a> Trial<'a> {
         let listener = directory.listen_for_disks(&owner).map_err(TrialError::Files)?;
         trial.disks = Some(DiskServer::start(listener, exports).map_err(TrialError::Files)?);
 
-        let plan = Plan {
+        let plan = SandboxPlan {
             system: system.clone(),
             account: account.clone(),
             work_dir: directory.work_dir(),
@@ -128,7 +128,7 @@ impl<'a> Trial<'a> {
     ///
     /// # Errors
     /// `Exited`.
-    pub fn next_report(&self, timeout: Duration) -> Result<Option<Report>, TrialError> {
+    pub fn next_report(&self, timeout: Duration) -> Result<Option<SandboxReport>, TrialError> {
         let (_, reports) = self.sandbox.as_ref().expect("the trial has started");
         match reports.recv_timeout(timeout) {
             Ok(report) => Ok(Some(report)),
@@ -158,7 +158,7 @@ pub fn remove(directory: &TrialDir) -> Result<(), TrialError> {
 }
 
 /// Starts the sandbox, and sends it the plan.
-fn start_unit(directory: &TrialDir, plan: &Plan) -> io::Result<UnixStream> {
+fn start_unit(directory: &TrialDir, plan: &SandboxPlan) -> io::Result<UnixStream> {
     let listener = directory::listen(directory.run_path(), JOB_SOCKET)?;
     if plan.test.is_some() {
         set_limits(directory, &plan.system.unit)?;
@@ -179,7 +179,7 @@ fn set_limits(directory: &TrialDir, unit: &VmUnit) -> io::Result<()> {
         .map(drop)
 }
 
-fn read_reports(sandbox: UnixStream) -> Receiver<Report> {
+fn read_reports(sandbox: UnixStream) -> Receiver<SandboxReport> {
     let (sender, reports) = mpsc::sync_channel(1);
     thread::spawn(move || {
         let lines = BufReader::new(sandbox).lines().map_while(Result::ok);

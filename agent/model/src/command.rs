@@ -41,7 +41,7 @@ pub use host::{MAX_HOST_ADDRESSES, NewNode, NodeInfo};
 pub use maintenance::{Downtime, ShutdownStep};
 pub use reply::{CommandResponse, ManifestReply, Reply};
 pub use report::{CHECK_FINDINGS_SINCE, CheckFinding, InstancePhase, TaskPhase, TaskReport, VmReport, VolumeDirectory};
-pub use request::{AuditAction, Request, TraceParent};
+pub use request::{AuditAction, RequestIdentity, TraceParent};
 pub use rollout::RolloutStep;
 pub use runners::{ImageDigest, ImageDigests, RunnerInventory, RunnerPresence, RunnersDigest};
 pub use saved_files::{KEPT_FILES_SINCE, MAX_KEPT_FILES, MAX_SAVED_BYTES, SavedFiles};
@@ -58,13 +58,13 @@ pub const MAX_BYTES: usize = 5 << 20;
 
 /// A command as stored in the Raft log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Entry {
+pub struct LogEntry {
     /// The leader's clock at the time of the proposal. This is the state machine's only source of time.
     pub at: Timestamp,
     /// The term in which the leader made this decision; `apply` rejects it in any other term. `None` for non-decisions.
     pub decided_in: Option<Term>,
     /// Identifies the client's request, for commands that must not be applied twice.
-    pub request: Option<Request>,
+    pub request: Option<RequestIdentity>,
     pub command: Command,
 }
 
@@ -384,14 +384,14 @@ pub enum Command {
     /// Decision: starts or aborts a live migration.
     DecideMigration {
         instance: InstanceId,
-        decision: migration::Decision,
+        decision: migration::MigrationDecision,
     },
     /// Reports on a live migration, from its source or its target.
     ReportMigration {
         node: NodeId,
         instance: InstanceId,
         attempt: Attempt,
-        report: migration::Report,
+        report: migration::MigrationReport,
     },
     /// Sets whether the drain of `node`, or else the rolling reboot, migrates guests live.
     DrainLive {
@@ -446,7 +446,7 @@ pub enum Command {
     /// Decision: gives a floating address a holder, or makes the holder release it.
     DecideFloating {
         address: Ipv4Addr,
-        decision: floating::Decision,
+        decision: floating::FloatingDecision,
     },
     /// Deletes the saved files of an instance that has been removed.
     DeleteSavedFiles {
@@ -514,7 +514,7 @@ impl ManifestOrigin {
     }
 }
 
-impl Entry {
+impl LogEntry {
     pub fn encode(&self) -> Vec<u8> {
         format::encode_entry(self, self.command.since())
     }

@@ -34,7 +34,7 @@ mod suspension_record;
 #[cfg(test)]
 mod tests;
 
-pub use protocol::{FenceRefusal, FenceReply, FenceRequest, FenceStatus, Stage, Unable};
+pub use protocol::{FenceRefusal, FenceReply, FenceRequest, FenceStage, FenceStatus, Unable};
 pub use suspension_record::{SuspendedInstances, Suspension, SuspensionId, SuspensionOutcome, SuspensionPolicy};
 
 /// Maximum number of instances allowed at once: a status must fit in one packet.
@@ -65,7 +65,7 @@ pub enum CgroupState {
 pub enum SliceState {
     /// All have exited.
     Empty,
-    /// All are frozen or have exited, since the last [`Action::Freeze`].
+    /// All are frozen or have exited, since the last [`FenceAction::Freeze`].
     Frozen,
     Running,
     /// Their writes may not have reached shared storage. Freezing does not hold those back.
@@ -75,7 +75,7 @@ pub enum SliceState {
 /// What the fence process must do next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FenceStep {
-    pub action: Action,
+    pub action: FenceAction,
     /// Whether to send a keepalive to the watchdog device. If false, a process that should be dead still runs, and only
     /// a host reset can stop it in time.
     pub pet: bool,
@@ -85,7 +85,7 @@ pub struct FenceStep {
 
 /// See [`FenceStep`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Action {
+pub enum FenceAction {
     Wait,
     /// Kill all processes in the slice.
     Kill,
@@ -155,14 +155,14 @@ impl Armed {
         let poll = now.after(CLEARING_POLL_INTERVAL);
         if self.freezing == Some(Freezing::Due) {
             self.freezing = Some(Freezing::Requested);
-            return FenceStep { action: Action::Freeze, pet: is_in_time, wake: poll };
+            return FenceStep { action: FenceAction::Freeze, pet: is_in_time, wake: poll };
         }
         // Later processes in the slice were not admitted: they are refused starts and systemd's cleanups.
         if self.freezing == Some(Freezing::Confirmed) || matches!(slice, SliceState::Frozen | SliceState::Empty) {
             self.freezing = Some(Freezing::Confirmed);
-            return FenceStep { action: Action::Wait, pet: true, wake: period.min(self.suspended_until()) };
+            return FenceStep { action: FenceAction::Wait, pet: true, wake: period.min(self.suspended_until()) };
         }
-        let action = if is_in_time { Action::Wait } else { Action::KillUnfrozen };
+        let action = if is_in_time { FenceAction::Wait } else { FenceAction::KillUnfrozen };
         FenceStep { action, pet: is_in_time, wake: poll }
     }
 }
@@ -215,23 +215,23 @@ impl Fence {
         match &mut self.phase {
             Phase::Clearing { seen_empty, pet_until } => {
                 let action = match (is_empty, *seen_empty) {
-                    (false, _) => Action::Kill,
-                    (true, false) => Action::Wait,
-                    (true, true) if self.is_exiting => Action::Exit,
-                    (true, true) => Action::GenerateNonce,
+                    (false, _) => FenceAction::Kill,
+                    (true, false) => FenceAction::Wait,
+                    (true, true) if self.is_exiting => FenceAction::Exit,
+                    (true, true) => FenceAction::GenerateNonce,
                 };
                 *seen_empty = is_empty;
-                let pet = now < *pet_until || matches!(action, Action::GenerateNonce | Action::Exit);
+                let pet = now < *pet_until || matches!(action, FenceAction::GenerateNonce | FenceAction::Exit);
                 FenceStep { action, pet, wake: now.after(CLEARING_POLL_INTERVAL) }
             }
-            Phase::Unable(_) if is_empty => FenceStep { action: Action::GenerateNonce, pet: true, wake: period },
+            Phase::Unable(_) if is_empty => FenceStep { action: FenceAction::GenerateNonce, pet: true, wake: period },
             Phase::Armed(armed) if armed.freezing.is_some() => armed.suspend(now, slice, period),
-            Phase::Armed(armed) => FenceStep { action: Action::Wait, pet: true, wake: period.min(armed.expiry()) },
-            Phase::Unable(_) | Phase::Idle { .. } => FenceStep { action: Action::Wait, pet: true, wake: period },
+            Phase::Armed(armed) => FenceStep { action: FenceAction::Wait, pet: true, wake: period.min(armed.expiry()) },
+            Phase::Unable(_) | Phase::Idle { .. } => FenceStep { action: FenceAction::Wait, pet: true, wake: period },
         }
     }
 
-    /// Sets the new nonce, or the reason why the fence cannot be armed. Call this after [`Action::GenerateNonce`], or
+    /// Sets the new nonce, or the reason why the fence cannot be armed. Call this after [`FenceAction::GenerateNonce`], or
     /// when the watchdogs reject the terms that the fence was armed with.
     pub fn ready(&mut self, generated: Result<Nonce, Unable>) {
         let has_run = matches!(&self.phase, Phase::Armed(armed) if armed.deadline.is_some());
@@ -257,16 +257,16 @@ impl Fence {
         FenceStatus { stage: self.stage(), allowed }
     }
 
-    pub fn stage(&self) -> Stage {
+    pub fn stage(&self) -> FenceStage {
         match &self.phase {
-            Phase::Clearing { .. } => Stage::Clearing,
-            Phase::Unable(unable) => Stage::Unable(unable.clone()),
-            Phase::Idle { nonce } => Stage::Idle { nonce: *nonce },
+            Phase::Clearing { .. } => FenceStage::Clearing,
+            Phase::Unable(unable) => FenceStage::Unable(unable.clone()),
+            Phase::Idle { nonce } => FenceStage::Idle { nonce: *nonce },
             Phase::Armed(armed) if armed.freezing.is_some() => {
-                Stage::Suspended { epoch: armed.epoch, terms: armed.terms, until: armed.suspended_until() }
+                FenceStage::Suspended { epoch: armed.epoch, terms: armed.terms, until: armed.suspended_until() }
             }
             Phase::Armed(Armed { epoch, terms, deadline, .. }) => {
-                Stage::Armed { epoch: *epoch, terms: *terms, deadline: *deadline }
+                FenceStage::Armed { epoch: *epoch, terms: *terms, deadline: *deadline }
             }
         }
     }

@@ -23,8 +23,8 @@ use crate::types::{AddressSet, Hash, VmName};
 pub struct FirewallDirectory {
     /// Whether the manifest has any firewall, so that the host must be able to install one.
     pub is_used: bool,
-    /// The VMs with a firewall on this host, and all that have [`Policy::translated`] addresses.
-    pub policies: BTreeMap<VmName, Policy>,
+    /// The VMs with a firewall on this host, and all that have [`FirewallPolicy::translated`] addresses.
+    pub policies: BTreeMap<VmName, FirewallPolicy>,
     /// The VMs that are no longer declared, but still placed on some host.
     pub removed: BTreeSet<VmName>,
     /// The owner of each address in `firewall.addresses`.
@@ -46,7 +46,7 @@ pub struct FirewallReport {
 
 /// The firewall of one VM.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Policy {
+pub struct FirewallPolicy {
     /// The filtered directions.
     pub rules: BTreeMap<Direction, Vec<ResolvedRule>>,
     /// All of `firewall.addresses`.
@@ -84,7 +84,7 @@ impl Counter {
     }
 }
 
-impl Policy {
+impl FirewallPolicy {
     pub fn version(&self) -> Hash {
         Hash::of(&encode_row(self))
     }
@@ -104,7 +104,7 @@ impl Policy {
 impl FirewallDirectory {
     /// Returns whether both have the same rules for `vm`, apart from the addresses behind names.
     pub fn agrees_on(&self, other: &Self, vm: &VmName) -> bool {
-        self.policies.get(vm).map(Policy::counters) == other.policies.get(vm).map(Policy::counters)
+        self.policies.get(vm).map(FirewallPolicy::counters) == other.policies.get(vm).map(FirewallPolicy::counters)
     }
 
     /// Returns the version of the rules for translated connections, which is the same on all hosts.
@@ -123,7 +123,7 @@ impl FirewallDirectory {
             if self.removed.contains(vm) || (is_running && !placed.contains(vm)) {
                 // A host that has rebooted has no previous rules, so the tap stops trusting hosts.
                 let translated = if is_running { BTreeSet::new() } else { policy.translated.clone() };
-                self.policies.entry(vm.clone()).or_insert_with(|| Policy { translated, ..policy.clone() });
+                self.policies.entry(vm.clone()).or_insert_with(|| FirewallPolicy { translated, ..policy.clone() });
             }
         }
     }

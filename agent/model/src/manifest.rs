@@ -34,10 +34,10 @@ pub use firewalls::{DefaultDeny, Direction, Firewall, Firewalls, Rule};
 use json::{from_json, unique_keys};
 pub use json::{json_error_text, with_upgrade_hint};
 pub use migration::{LiveMode, MigrationPolicy};
-pub use networks::{AntiSpoofing, HostPorts, Networks, PrivateNetwork, PrivateNetworks};
+pub use networks::{AntiSpoofing, HostPorts, LanRanges, PrivateNetwork, PrivateNetworks};
 pub use nodes::DeclaredNode;
 pub use placement::{PlacementRules, RuleViolation};
-pub use services::{Protocol, PublishedPort, Service, Services};
+pub use services::{DeclaredServices, Protocol, PublishedPort, Service};
 pub use violation::{InvalidField, Violation};
 pub use vm::{Constraints, VmSpec};
 pub use volumes::VolumePolicy;
@@ -72,13 +72,13 @@ pub struct Manifest {
     #[serde(default, deserialize_with = "unique_keys")]
     pub nodes: BTreeMap<NodeName, DeclaredNode>,
     #[serde(default, with = "format::since_5")]
-    pub networks: Networks,
+    pub networks: LanRanges,
     #[serde(default, with = "format::since_9")]
     pub private_networks: PrivateNetworks,
     #[serde(default, with = "format::since_9")]
     pub anti_spoofing: AntiSpoofing,
     #[serde(default, with = "format::since_9")]
-    pub services: Services,
+    pub services: DeclaredServices,
     #[serde(default, with = "format::since_9")]
     pub firewalls: Firewalls,
     #[serde(default, with = "format::since_9")]

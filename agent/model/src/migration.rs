@@ -33,26 +33,26 @@ mod failure;
 mod order;
 
 pub use blocked_reason::{BlockedReason, Blocker, HostCpu, Mobility};
-pub use failure::Failure;
-pub use order::{Order, Orders, Step};
+pub use failure::MigrationFailure;
+pub use order::{MigrationOrder, MigrationOrders, MigrationStep};
 
 /// The feature level from which guests can migrate.
 pub const SINCE: Level = Level(7);
 
 /// What the cluster records about the migrations of a placed instance.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Migrations {
+pub struct InstanceMigrations {
     /// A user's request. It lasts until its migration is handed over or has failed.
-    pub request: Option<Request>,
+    pub request: Option<MigrationRequest>,
     pub current: Option<Migration>,
-    pub last: Option<Outcome>,
+    pub last: Option<MigrationOutcome>,
     /// Whether an attempt with a [`Migration::next_runner`] has failed, so that the next ones have none.
     #[serde(default, with = "format::since_9")]
     pub keeps_runner: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Request {
+pub struct MigrationRequest {
     pub to: NodeId,
     pub bandwidth_mib: Option<NonZeroU32>,
 }
@@ -72,7 +72,7 @@ pub struct Migration {
     pub policy: MigrationPolicy,
     /// The runner that the guest booted from, once the source has reported it.
     pub booted: Option<StorePath>,
-    pub phase: Phase,
+    pub phase: AttemptPhase,
     pub phase_since: Timestamp,
     pub started_at: Timestamp,
     /// The equivalent runner that the target uses instead, and so the hypervisor on which the guest continues.
@@ -81,7 +81,7 @@ pub struct Migration {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Phase {
+pub enum AttemptPhase {
     /// The source examines its hypervisor.
     Checking,
     /// The target fetches the runner, and starts a paused hypervisor.
@@ -93,7 +93,7 @@ pub enum Phase {
     Activating,
 }
 
-impl Phase {
+impl AttemptPhase {
     /// Returns whether the migration can still end either way.
     pub const fn is_undecided(self) -> bool {
         matches!(self, Self::Checking | Self::Preparing | Self::Copying)
@@ -102,39 +102,39 @@ impl Phase {
 
 /// How the last migration ended.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Outcome {
+pub enum MigrationOutcome {
     /// `pause_ms` is unknown if the guest or the target's relay was restarted during the handover.
     Completed { pause_ms: Option<u32>, total_ms: u64 },
     /// `count` is the number of consecutive failures in the current drain.
-    Failed { failure: Failure, count: u8, at: Timestamp },
+    Failed { failure: MigrationFailure, count: u8, at: Timestamp },
 }
 
 /// A host's report on one migration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Report {
+pub enum MigrationReport {
     /// From the source: the guest can migrate, and has booted from this runner.
     Checked(StorePath),
     /// From the target: its hypervisor waits for the guest.
     Ready,
     /// From the target: it has the complete guest, and the source is on hold. This is the handover.
     Received,
-    /// From the target: see [`Outcome::Completed`].
+    /// From the target: see [`MigrationOutcome::Completed`].
     Activated { pause_ms: Option<u32> },
     /// From the source: it has stopped sending, and is no longer on hold.
     Released,
     /// From either host.
-    Failed(Failure),
+    Failed(MigrationFailure),
     /// Like [`Self::Received`], and the guest's writes will wait for the source, which so becomes a standby in sync.
     ReceivedMirrored,
 }
 
 /// The leader's decision about an instance's migration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Decision {
+pub enum MigrationDecision {
     /// Starts a migration of this generation.
     Start {
         generation: Generation,
         to: NodeId,
     },
-    Abort(Failure),
+    Abort(MigrationFailure),
 }

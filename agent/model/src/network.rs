@@ -34,15 +34,15 @@ pub const VXLAN_PORT: u16 = 7427;
 
 /// Where other hosts connect to a host's tunnel, at the IP address that they know it by.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Endpoint {
+pub struct TunnelEndpoint {
     pub key: TunnelKey,
     pub port: u16,
 }
 
 /// What a host registers about its tunnel.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Tunnel {
-    pub endpoint: Endpoint,
+pub struct TunnelRegistration {
+    pub endpoint: TunnelEndpoint,
     pub faults: BTreeMap<NodeId, PathFault>,
 }
 
@@ -83,7 +83,7 @@ pub struct Directory {
     pub networks: BTreeMap<NetworkName, Network>,
     /// `None` until this host has registered a tunnel, or if all slots are taken.
     pub slot: Option<HostSlot>,
-    pub peers: BTreeMap<NodeId, Peer>,
+    pub peers: BTreeMap<NodeId, TunnelPeer>,
     pub services: ServiceDirectory,
     #[serde(default)]
     pub firewalls: FirewallDirectory,
@@ -103,9 +103,9 @@ pub struct Location {
 
 /// Another host with a tunnel.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Peer {
+pub struct TunnelPeer {
     pub slot: HostSlot,
-    pub endpoint: Endpoint,
+    pub endpoint: TunnelEndpoint,
     /// The agent replaces a host name with its IP address before it passes the directory on.
     pub address: Address,
     pub is_alive: bool,

@@ -37,8 +37,8 @@ mod order;
 mod record;
 
 pub use guard::Guard;
-pub use order::{Order, Orders, PrimaryOrder, StandbyOrder};
-pub use record::{Content, CopyRecord, Denial, StandbyStep};
+pub use order::{PrimaryOrder, ReplicationOrder, ReplicationOrders, StandbyOrder};
+pub use record::{CopyContent, CopyRecord, Denial, StandbyStep};
 
 /// The feature level from which volumes can be copied.
 pub const SINCE: Level = Level(7);
@@ -57,7 +57,7 @@ pub struct Standby {
     /// The standby's clock when its last complete copy was current. Meaningful while the copy is out of sync.
     pub complete_at: Option<Timestamp>,
     /// Why the instance should move to the standby, if it should.
-    pub handover: Option<Handover>,
+    pub handover: Option<VolumeHandover>,
     /// Since when the primary has been unable to bring the copy in sync, because of the standby or the network.
     pub faulty_since: Option<Timestamp>,
     /// The attempt from which this one has begun in sync, without a resync.
@@ -80,9 +80,9 @@ impl Standby {
     /// Returns whether a failure ends the move. A drain would only start it again, so it waits while the instance runs.
     pub fn may_fail(&self, is_placed: bool) -> bool {
         match self.handover {
-            Some(Handover::Move { .. }) => true,
-            Some(Handover::Drain) => !is_placed,
-            Some(Handover::OlderCopy) | None => false,
+            Some(VolumeHandover::Move { .. }) => true,
+            Some(VolumeHandover::Drain) => !is_placed,
+            Some(VolumeHandover::OlderCopy) | None => false,
         }
     }
 }
@@ -122,7 +122,7 @@ impl CopyState {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Handover {
+pub enum VolumeHandover {
     /// A user requested the move. With `force`, the stop ignores the disruption budget.
     Move { force: bool, bandwidth_mib: Option<NonZeroU32> },
     /// The primary is being drained.

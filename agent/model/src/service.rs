@@ -34,7 +34,7 @@ pub const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ServiceDirectory {
     pub by_vm: BTreeMap<VmName, Backends>,
-    pub departures: BTreeSet<Departure>,
+    pub departures: BTreeSet<ServiceDeparture>,
     /// The departures from this host.
     pub stop_delays: BTreeMap<InstanceId, StopDelay>,
     /// The floating addresses of which this host is the holder.
@@ -53,11 +53,11 @@ pub struct Backends {
     pub address: Option<Ipv4Addr>,
     /// The number of declared replicas.
     pub declared: usize,
-    pub replicas: Vec<Replica>,
+    pub replicas: Vec<ServiceReplica>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Replica {
+pub struct ServiceReplica {
     pub number: u16,
     pub ip: Ipv4Addr,
     /// In a directory: whether the host sends it new connections.
@@ -68,7 +68,7 @@ pub struct Replica {
 
 /// A replica that has left its service, because it is about to stop or to be updated.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Departure {
+pub struct ServiceDeparture {
     pub instance: InstanceId,
     pub generation: Generation,
     /// One generation can begin with an update and end with a stop.
@@ -80,16 +80,16 @@ pub struct Departure {
 pub struct StopDelay {
     /// Whether all hosts that are reachable or have a lease have reported the departure.
     pub is_confirmed: bool,
-    /// It is 0 once all those hosts have reported the departure as [finished](Departure::finished).
+    /// It is 0 once all those hosts have reported the departure as [finished](ServiceDeparture::finished).
     pub leave_seconds: u16,
 }
 
 /// What a host registers while its network service is applying services.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ServiceReport {
-    /// The replicas to which the host no longer sends new connections, and the [marks](Departure::finished) of those whose
+    /// The replicas to which the host no longer sends new connections, and the [marks](ServiceDeparture::finished) of those whose
     /// open ones are over.
-    pub departed: BTreeSet<Departure>,
+    pub departed: BTreeSet<ServiceDeparture>,
     /// The floating addresses that the host could serve.
     pub attached: BTreeSet<Ipv4Addr>,
     /// Those that its kernel has.
@@ -97,7 +97,7 @@ pub struct ServiceReport {
     pub released: BTreeSet<Attempt>,
 }
 
-impl Departure {
+impl ServiceDeparture {
     /// Returns the mark with which a host reports that its connections to the replica have ended or had their time.
     ///
     /// No placement has generation 0. So the report keeps its released encoding, and released servers ignore the mark.
@@ -124,7 +124,7 @@ impl ServiceDirectory {
 }
 
 impl Backends {
-    pub fn ready(&self) -> impl Iterator<Item = &Replica> {
+    pub fn ready(&self) -> impl Iterator<Item = &ServiceReplica> {
         self.replicas.iter().filter(|replica| replica.is_ready)
     }
 }

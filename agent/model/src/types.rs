@@ -31,7 +31,7 @@ mod trust_anchor;
 mod usb;
 mod user;
 
-pub use address::{Address, Server};
+pub use address::{Address, ServerEntry};
 pub use availability::Availability;
 pub use check_timing::{CheckTiming, CheckTimings};
 pub use epoch::ClusterEpoch;
@@ -440,12 +440,12 @@ mod tests {
     #[test]
     fn a_server_is_a_name_at_an_address_with_a_port() {
         for text in ["alpha@192.168.1.1:7420", "a@host.example:1", "a@[fd00::1]:7420"] {
-            assert_eq!(text.parse::<Server>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<ServerEntry>().unwrap().to_string(), text);
         }
         for text in
             ["alpha", "@h:1", "a@h", "a@h:0", "a@h:65536", "a@h:+1", "a@:1", "a@fd00::1:7420", "A@h:1", "a@h/x:1"]
         {
-            assert!(text.parse::<Server>().is_err(), "{text:?}");
+            assert!(text.parse::<ServerEntry>().is_err(), "{text:?}");
         }
     }
 

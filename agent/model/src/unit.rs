@@ -348,7 +348,7 @@ pub enum DiskFault {
 
 /// How a host starts the hypervisor for a guest that is about to arrive.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Incoming {
+pub struct IncomingGuest {
     pub attempt: Attempt,
     /// The runner that the guest booted from. After a live update, it differs from the unit's.
     pub booted: StorePath,
@@ -359,7 +359,7 @@ pub struct Incoming {
     pub has_copy: bool,
 }
 
-impl Incoming {
+impl IncomingGuest {
     /// Returns the runner whose hypervisor receives the guest.
     pub fn runner(&self) -> &StorePath {
         self.next_runner.as_ref().unwrap_or(&self.booted)
@@ -405,7 +405,7 @@ pub enum UnitChange {
     /// switches to that runner's system.
     UpdateVm(VmUnit, NodeEpoch),
     /// Like `StartVm`, with a hypervisor that is on hold and waits for the guest of a migration.
-    ReceiveVm(VmUnit, NodeEpoch, Incoming),
+    ReceiveVm(VmUnit, NodeEpoch, IncomingGuest),
     /// Like `StopVm`, but kill the hypervisor at once. Do nothing if it is no longer on hold for this migration.
     DiscardVm(InstanceId, Attempt),
     /// Move the volumes created by this generation aside, to make way for new ones.

@@ -1,4 +1,4 @@
-//! Brings the kernel and dnsmasq to a [`Plan`](super::plan::Plan), and reads back what they have observed.
+//! Brings the kernel and dnsmasq to a [`Plan`](super::plan::NetworkPlan), and reads back what they have observed.
 //!
 //! Each step adopts what exists, and nothing is removed at exit, so a restart interrupts no traffic.
 

@@ -16,7 +16,7 @@ use blixard_host::net::link;
 use blixard_model::network::Directory;
 use blixard_model::types::NetworkName;
 use if_addrs::Interface;
-use links::Links;
+use links::NetworkLinks;
 use listeners::Listeners;
 use routing_rules::RoutingRule;
 
@@ -25,10 +25,10 @@ use super::service::Options;
 /// Exists while the host forwards only for Blixard's guests. `modules/host/forwarding.nix` creates and removes it.
 const FORWARDING_MARKER: &str = "/run/blixard-forwarding-filter";
 
-/// All that a [`Plan`](super::plan::Plan) needs besides the directory.
+/// All that a [`Plan`](super::plan::NetworkPlan) needs besides the directory.
 #[derive(Default)]
-pub struct Facts {
-    pub links: Links,
+pub struct NetworkFacts {
+    pub links: NetworkLinks,
     /// The ports of the host's own programs that a published port would displace.
     pub listeners: Listeners,
     pub routing_rules: Vec<RoutingRule>,
@@ -47,10 +47,10 @@ pub struct Facts {
     pub missing_credentials: BTreeMap<Ipv4Addr, PathBuf>,
 }
 
-impl Facts {
+impl NetworkFacts {
     /// Omits the facts that are costly, unless `directory` needs them.
     pub(super) fn read(directory: &Directory, options: &Options) -> io::Result<Self> {
-        let links = Links::read()?;
+        let links = NetworkLinks::read()?;
         let assigned = if_addrs::get_if_addrs()?;
         let link_local =
             assigned.iter().filter(|own| own.ip().is_ipv6() && own.is_link_local() && link::is_bridge(&own.name));

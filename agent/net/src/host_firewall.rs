@@ -12,7 +12,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_host::net::guests::Guests;
+use blixard_host::net::guests::InstalledGuests;
 use blixard_host::run_dir::RunDir;
 use blixard_model::firewall::FirewallDirectory;
 use blixard_sys::ignore_missing;
@@ -34,7 +34,7 @@ pub fn ruleset(run_dir: &RunDir) -> io::Result<String> {
 
 /// Returns the taps on this host that need anti-spoofing rules.
 pub fn antispoof_taps(run_dir: &RunDir) -> Vec<String> {
-    let guests = Guests::read(run_dir, &FirewallDirectory::default(), &[]).unwrap_or_default();
+    let guests = InstalledGuests::read(run_dir, &FirewallDirectory::default(), &[]).unwrap_or_default();
     guests.ports.into_iter().map(|port| port.tap).collect()
 }
 

@@ -19,35 +19,35 @@ use blixard_model::network::Directory;
 use blixard_model::types::NetworkName;
 use private::dns::DnsPlan;
 use private::links::LinkChanges;
-use ruleset::{Ruleset, Table};
-use services::leaving::Progress;
+use ruleset::{NftTable, Ruleset};
+use services::leaving::LeaveProgress;
 use services::{ServicePlan, Silent};
 
-use super::facts::Facts;
+use super::facts::NetworkFacts;
 
 /// The private networks and the services, which do not depend on the guests of this host.
-pub struct Plan {
+pub struct NetworkPlan {
     /// The directory without the `refused` networks.
     pub directory: Directory,
     /// The private networks that this host must not create, with the reasons.
     pub refused: BTreeMap<NetworkName, String>,
     pub links: LinkChanges,
     pub services: ServicePlan,
-    pub rulesets: BTreeMap<Table, Ruleset>,
+    pub rulesets: BTreeMap<NftTable, Ruleset>,
 }
 
-impl Plan {
-    pub fn new(mut directory: Directory, facts: &Facts, silent: &Silent, progress: &Progress) -> Self {
+impl NetworkPlan {
+    pub fn new(mut directory: Directory, facts: &NetworkFacts, silent: &Silent, progress: &LeaveProgress) -> Self {
         let refused = private::refusals(&directory, facts);
         directory.networks.retain(|name, _| !refused.contains_key(name));
         let services = ServicePlan::new(&directory, facts, silent, progress);
         let rulesets = [
-            (Table::Forwarding, forwarding::ruleset(facts)),
-            (Table::TranslatedFirewalls, firewall::translated::ruleset(&directory.firewalls, &services.sources)),
-            (Table::Gateways, private::rules::ruleset(&directory, &services.sources)),
-            (Table::DirectServices, services::direct::ruleset(&directory, &facts.links)),
-            (Table::TranslatedServices, services::nat::ruleset(&directory, &services)),
-            (Table::Responses, services::responses::ruleset(&services.watched)),
+            (NftTable::Forwarding, forwarding::ruleset(facts)),
+            (NftTable::TranslatedFirewalls, firewall::translated::ruleset(&directory.firewalls, &services.sources)),
+            (NftTable::Gateways, private::rules::ruleset(&directory, &services.sources)),
+            (NftTable::DirectServices, services::direct::ruleset(&directory, &facts.links)),
+            (NftTable::TranslatedServices, services::nat::ruleset(&directory, &services)),
+            (NftTable::Responses, services::responses::ruleset(&services.watched)),
         ];
         Self {
             links: LinkChanges::new(&directory, &facts.links),
@@ -59,26 +59,26 @@ impl Plan {
     }
 
     /// Makes the services of VMs with a firewall refuse translated connections. A host that cannot install
-    /// [`Table::TranslatedFirewalls`] must do so, because the taps trust what it forwards.
+    /// [`NftTable::TranslatedFirewalls`] must do so, because the taps trust what it forwards.
     pub fn refuse_unchecked(&mut self) {
         let frontends = self.services.frontends.iter_mut();
         for frontend in frontends.filter(|one| self.directory.firewalls.policies.contains_key(&one.vm)) {
             frontend.targets.clear();
             frontend.local_targets = None;
         }
-        self.rulesets.insert(Table::TranslatedServices, services::nat::ruleset(&self.directory, &self.services));
+        self.rulesets.insert(NftTable::TranslatedServices, services::nat::ruleset(&self.directory, &self.services));
     }
 
-    /// Makes the taps trust what this host forwards, once it has installed [`Table::TranslatedFirewalls`]. The directory
+    /// Makes the taps trust what this host forwards, once it has installed [`NftTable::TranslatedFirewalls`]. The directory
     /// lists a slow host as outdated until a later pass.
-    pub fn trust_own_checks(&mut self, facts: &Facts) {
+    pub fn trust_own_checks(&mut self, facts: &NetworkFacts) {
         let own = facts.links.addresses.iter().map(|address| IpAddr::V4(address.ip)).collect();
         let firewalls = &mut self.directory.firewalls;
         firewalls.outdated_hosts = firewalls.outdated_hosts.without(&own);
     }
 }
 
-/// What the taps of this host's guests need. It takes longer with each VM, so a [`Plan`] does not wait for it.
+/// What the taps of this host's guests need. It takes longer with each VM, so a [`NetworkPlan`] does not wait for it.
 pub struct TapPlan {
     pub anti_spoofing: Ruleset,
     pub firewalls: Ruleset,
@@ -90,7 +90,7 @@ pub struct TapPlan {
 }
 
 impl TapPlan {
-    pub fn new(Plan { directory, services, .. }: &Plan, facts: &Facts, ports: &[Port]) -> Self {
+    pub fn new(NetworkPlan { directory, services, .. }: &NetworkPlan, facts: &NetworkFacts, ports: &[Port]) -> Self {
         let hairpin_ports = ports.iter().filter(|port| {
             services.by_vm.contains_key(&port.unit.instance.vm)
                 && matches!(&port.segment, Segment::Private(name) if facts.links.calls_netfilter(&name.bridge()))

@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use blixard_host::fence::is_suspended;
 use blixard_host::migration::held_for;
 use blixard_host::net::exchange::{self, FirewallStatus, GuardStatus, NetworkStatus, ServiceFault, TapFaults};
-use blixard_host::net::guests::Guests;
+use blixard_host::net::guests::InstalledGuests;
 use blixard_host::net::user_networks::{UserNetwork, UserNetworks};
 use blixard_host::net::{host_addresses, link};
 use blixard_host::run_dir::{self, FileError, RunDir};
@@ -34,19 +34,19 @@ use sd_notify::NotifyState;
 
 use super::apply::counters::Readings;
 use super::apply::garp::GarpAnnouncer;
-use super::apply::networks::Networks;
+use super::apply::networks::AppliedNetworks;
 use super::apply::nft::Tables;
-use super::apply::services::Services;
+use super::apply::services::AppliedServices;
 use super::apply::steps::Steps;
-use super::apply::taps::Attachments;
+use super::apply::taps::TapAttachments;
 use super::apply::watchdog;
-use super::facts::links::Links;
-use super::facts::{Facts, ephemeral_ports};
+use super::facts::links::NetworkLinks;
+use super::facts::{NetworkFacts, ephemeral_ports};
 use super::host_firewall;
 use super::plan::antispoof::attempts;
-use super::plan::ruleset::Table;
+use super::plan::ruleset::NftTable;
 use super::plan::services::Silent;
-use super::plan::{Plan, TapPlan, firewall, loopback};
+use super::plan::{NetworkPlan, TapPlan, firewall, loopback};
 
 #[derive(Debug, clap::Args)]
 pub struct Options {
@@ -99,13 +99,13 @@ pub fn run(run_dir: &RunDir, options: &Options) -> Result<(), NetworkServiceErro
         run_dir,
         directory: None,
         options,
-        guests: Guests::default(),
+        guests: InstalledGuests::default(),
         user_networks: UserNetworks::new(known.user_networks.clone()),
         known,
         tables: Tables::default(),
-        networks: Networks::new(run_dir, options.tunnel_port),
-        services: Services::new(run_dir),
-        attachments: Attachments::default(),
+        networks: AppliedNetworks::new(run_dir, options.tunnel_port),
+        services: AppliedServices::new(run_dir),
+        attachments: TapAttachments::default(),
         announcer: GarpAnnouncer::default(),
         jobs: Jobs::spawn(run_dir, options, &status, &events.jobs).map_err(NetworkServiceError::Spawn)?,
         steps,
@@ -131,14 +131,14 @@ struct Service<'a> {
     /// It stays in force if its file is deleted. Until there is one, installed firewalls stay too.
     directory: Option<Directory>,
     options: &'a Options,
-    guests: Guests,
+    guests: InstalledGuests,
     user_networks: UserNetworks,
     /// The guests of the last pass, which an earlier process may have made.
     known: KnownGuests,
     tables: Tables,
-    networks: Networks,
-    services: Services,
-    attachments: Attachments,
+    networks: AppliedNetworks,
+    services: AppliedServices,
+    attachments: TapAttachments,
     announcer: GarpAnnouncer,
     jobs: Jobs,
     steps: Steps,
@@ -154,18 +154,18 @@ impl Service<'_> {
             self.directory = Some(current);
         }
         let directory = self.directory.clone().unwrap_or_default();
-        let mut facts = Facts::read(&directory, self.options).map_err(NetworkServiceError::Facts)?;
+        let mut facts = NetworkFacts::read(&directory, self.options).map_err(NetworkServiceError::Facts)?;
         let readings = self.jobs.counters.output();
         let silent = Silent { to_clients: readings.unresponsive.clone(), to_probes: self.jobs.probes.output() };
         let progress = self.jobs.open_connections.output();
 
-        let mut plan = Plan::new(directory, &facts, &silent, &progress);
+        let mut plan = NetworkPlan::new(directory, &facts, &silent, &progress);
         let forwarding_error = self.filter_forwarding(&plan);
         let networks = self.networks.apply(&plan, &mut self.tables, &mut self.steps);
         if !plan.links.is_empty() {
             // Rules and DNS refer to links by index, which a new link has only now. So the plan is computed again.
-            facts.links = Links::read().map_err(NetworkServiceError::Facts)?;
-            plan = Plan::new(plan.directory, &facts, &silent, &progress);
+            facts.links = NetworkLinks::read().map_err(NetworkServiceError::Facts)?;
+            plan = NetworkPlan::new(plan.directory, &facts, &silent, &progress);
         }
 
         let endpoint = self.networks.endpoint(self.status.endpoint);
@@ -182,7 +182,7 @@ impl Service<'_> {
             plan.trust_own_checks(&facts);
         }
 
-        self.guests = Guests::read(self.run_dir, &plan.directory.firewalls, &self.known.taps)
+        self.guests = InstalledGuests::read(self.run_dir, &plan.directory.firewalls, &self.known.taps)
             .map_err(NetworkServiceError::Facts)?;
         let taps = TapPlan::new(&plan, &facts, &self.guests.ports);
         self.jobs.serve_names(&taps.dns);
@@ -195,7 +195,7 @@ impl Service<'_> {
         let tap_faults = self.attachments.apply(&self.guests.installed, &taps.hairpin_taps, &mut self.steps);
         self.announce_guests();
 
-        let watched = self.tables.sync(Table::Responses, &plan.rulesets[&Table::Responses]);
+        let watched = self.tables.sync(NftTable::Responses, &plan.rulesets[&NftTable::Responses]);
         _ = self.steps.record("watch the responses of replicas", watched);
         self.jobs.probes.submit(plan.services.probed);
         self.jobs.counters.submit(self.tables.present());
@@ -206,16 +206,16 @@ impl Service<'_> {
     }
 
     /// Installs or removes the forwarding filter. Returns the error if the host lacks a filter that it needs.
-    fn filter_forwarding(&mut self, plan: &Plan) -> Option<String> {
-        let ruleset = &plan.rulesets[&Table::Forwarding];
-        let result = self.steps.record("update the forwarding filter", self.tables.sync(Table::Forwarding, ruleset));
+    fn filter_forwarding(&mut self, plan: &NetworkPlan) -> Option<String> {
+        let ruleset = &plan.rulesets[&NftTable::Forwarding];
+        let result = self.steps.record("update the forwarding filter", self.tables.sync(NftTable::Forwarding, ruleset));
         if ruleset.is_empty() { None } else { result.err() }
     }
 
     /// Adds what the background jobs have found to `status`.
     fn add_observations(
         &self,
-        Plan { directory, services, .. }: &Plan,
+        NetworkPlan { directory, services, .. }: &NetworkPlan,
         readings: Readings,
         status: &mut NetworkStatus,
     ) {
@@ -239,7 +239,7 @@ impl Service<'_> {
         attempts::update(&mut status.attempts, &readings.forgeries, directory, &self.guests.ports, boot_time::now());
     }
 
-    fn apply_services(&mut self, plan: &mut Plan, status: &mut NetworkStatus) {
+    fn apply_services(&mut self, plan: &mut NetworkPlan, status: &mut NetworkStatus) {
         let results = self.services.apply(plan, &status.networks, &mut self.tables, &mut self.steps);
         if results.is_translating {
             self.jobs.remove_stale_flows(plan, results.report.as_ref(), &self.tables);
@@ -260,7 +260,7 @@ impl Service<'_> {
         loop {
             self.user_networks.update(self.run_dir, self.guests.installed.iter().map(|guest| &guest.unit))?;
             let started = &self.user_networks.started;
-            let result = self.tables.sync(Table::Loopback, &loopback::ruleset(started, &ephemeral_ports()?));
+            let result = self.tables.sync(NftTable::Loopback, &loopback::ruleset(started, &ephemeral_ports()?));
             // nftables rejects the rule of a unit that has just ended.
             if result.is_ok() || started.iter().all(UserNetwork::exists) {
                 let result = self.steps.record("close the host's ports to user networking", result);
@@ -277,14 +277,14 @@ impl Service<'_> {
 
     /// Installs the rules of the taps, and publishes the completed `status`, for which launchers wait.
     fn filter_taps(&mut self, plan: &TapPlan, mut status: NetworkStatus) {
-        let filtered = self.tables.sync(Table::AntiSpoofing, &plan.anti_spoofing);
+        let filtered = self.tables.sync(NftTable::AntiSpoofing, &plan.anti_spoofing);
         let filtered = self.steps.record("apply the anti-spoofing rules", filtered);
 
         let installed =
-            if self.directory.is_some() { self.tables.sync(Table::TapFirewalls, &plan.firewalls) } else { Ok(()) };
+            if self.directory.is_some() { self.tables.sync(NftTable::TapFirewalls, &plan.firewalls) } else { Ok(()) };
         let installed = self.steps.record("install the firewalls", installed);
 
-        let guarded = self.tables.sync(Table::LoginPorts, &plan.login_ports);
+        let guarded = self.tables.sync(NftTable::LoginPorts, &plan.login_ports);
         let guarded = self.steps.record("close the login ports", guarded);
 
         // nftables rejects the rules of a tap that has just been removed. That removal causes another pass.

@@ -14,8 +14,8 @@ use crate::api::{ERROR_CODE, MAX_REPLY_BYTES};
 
 /// Adds a client's own headers to each request.
 pub type Interceptor = fn(Request<()>) -> Result<Request<()>, Status>;
-pub type Connection = InterceptedService<Channel, Interceptor>;
-pub type Client = ApiClient<Connection>;
+pub type ApiConnection = InterceptedService<Channel, Interceptor>;
+pub type Client = ApiClient<ApiConnection>;
 
 /// An error while connecting to an agent's socket.
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +31,7 @@ pub enum SocketError {
     Transport { path: PathBuf, source: tonic::transport::Error },
 }
 
-pub fn new_client(connection: Connection) -> Client {
+pub fn new_client(connection: ApiConnection) -> Client {
     ApiClient::new(connection).max_decoding_message_size(MAX_REPLY_BYTES)
 }
 

@@ -9,12 +9,12 @@ include!("../generated/rpc.rs");
 
 /// One row of the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Policy {
+pub struct RpcPolicy {
     /// The minimum role of the caller. `None` if no user may call the RPC; hosts may call every RPC.
     pub role: Option<UserRole>,
     pub scope: Scope,
     pub routing: Routing,
-    pub retry: Retry,
+    pub retry: ForwardRetry,
     pub audit: Audit,
 }
 
@@ -50,7 +50,7 @@ pub enum Routing {
 
 /// Whether a forwarded request may be sent to another server after the first one did not respond.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Retry {
+pub enum ForwardRetry {
     /// The RPC is read-only or idempotent.
     Safe,
     Unsafe,
@@ -68,13 +68,13 @@ pub enum Audit {
     ByRequest,
 }
 
-impl Policy {
+impl RpcPolicy {
     /// The policy for a name that is not an [`Rpc`]. A newer server may implement it, so workers forward it.
     pub const UNKNOWN: Self = Self {
         role: None,
         scope: Scope::Denied,
         routing: Routing::Server,
-        retry: Retry::Unsafe,
+        retry: ForwardRetry::Unsafe,
         audit: Audit::NotAudited,
     };
 
@@ -103,9 +103,9 @@ impl Rpc {
     /// Returns this RPC's row of the table.
     #[allow(clippy::match_same_arms, reason = "one row per RPC")]
     #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
-    pub const fn policy(self) -> Policy {
+    pub const fn policy(self) -> RpcPolicy {
         use Audit::{ByCommand, ByRequest, NotAudited, Text};
-        use Retry::{Safe, Unsafe};
+        use ForwardRetry::{Safe, Unsafe};
         use Routing::{AnyHost, InstanceHost, Leader, NamedHost, Server};
         use Scope::{Checked, Denied, Filtered, Instance, Vm};
         use UserRole::{Admin, Operator, Viewer};
@@ -187,7 +187,7 @@ impl Rpc {
             Self::DeleteSavedFiles => (Some(Admin), Denied, Server, Unsafe, ByCommand),
             Self::ExchangeNotifications => (None, Denied, Server, Safe, NotAudited),
         };
-        Policy { role, scope, routing, retry, audit }
+        RpcPolicy { role, scope, routing, retry, audit }
     }
 
     /// Returns the text of an RPC whose row has [`Audit::Text`].

@@ -1,7 +1,7 @@
 //! Pins the policy of each existing RPC. Agents of different releases forward requests to each other, so they must agree.
 
 use blixard_model::types::UserRole;
-use blixard_proto::rpc::{Policy, Retry, Routing, Rpc};
+use blixard_proto::rpc::{ForwardRetry, Routing, Rpc, RpcPolicy};
 
 const VIEWER: &str = "Events Examine Explain ForeseeLoss ListManifests ListTasks ListVolumes Logs Measure \
     MeasureHost Status WatchStatus";
@@ -33,14 +33,14 @@ fn existing_and_unknown_rpcs_keep_their_role_routing_and_retry_safety() {
     let existing = [VIEWER, OPERATOR, ADMIN, HOSTS_ONLY].join(" ");
     for name in existing.split(' ').chain(["Later", "status", ""]) {
         let rpc = Rpc::from_name(name);
-        let Policy { role, routing, retry, .. } = Policy::of(name);
+        let RpcPolicy { role, routing, retry, .. } = RpcPolicy::of(name);
         assert_eq!(rpc.is_some(), has(&existing, name), "{name}");
         assert_eq!(role, roles.iter().find(|(list, _)| has(list, name)).map(|(_, role)| *role), "{name}");
         assert_eq!(routing == Routing::AnyHost, has(PROPOSAL, name), "{name}");
         assert_eq!(routing == Routing::Leader, has(LEADER, name), "{name}");
         assert_eq!(routing == Routing::NamedHost, has(NAMED_HOST, name), "{name}");
         assert_eq!(routing.is_host_scoped(), has(HOST_SCOPED, name), "{name}");
-        assert_eq!(retry == Retry::Safe, has(IDEMPOTENT, name), "{name}");
+        assert_eq!(retry == ForwardRetry::Safe, has(IDEMPOTENT, name), "{name}");
         assert_eq!(rpc.is_some_and(Rpc::streams_requests), has(BIDIRECTIONAL, name), "{name}");
     }
 }

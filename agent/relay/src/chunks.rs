@@ -16,13 +16,13 @@ pub fn covering(offset: u64, bytes: u64) -> Range<u64> {
 /// A set of chunk numbers. A full set joins a new range with its nearest neighbour, so it may contain more chunks than
 /// were inserted, but never fewer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Chunks {
+pub struct ChunkSet {
     /// The end of each range, by its start. Ranges neither overlap nor touch.
     ranges: BTreeMap<u64, u64>,
     count: u64,
 }
 
-impl Chunks {
+impl ChunkSet {
     pub fn count(&self) -> u64 {
         self.count
     }
@@ -89,7 +89,7 @@ impl Chunks {
     }
 }
 
-impl From<Range<u64>> for Chunks {
+impl From<Range<u64>> for ChunkSet {
     fn from(range: Range<u64>) -> Self {
         let mut chunks = Self::default();
         chunks.insert(range);
@@ -103,7 +103,7 @@ mod tests {
 
     use super::*;
 
-    fn drain(mut chunks: Chunks) -> Vec<u64> {
+    fn drain(mut chunks: ChunkSet) -> Vec<u64> {
         let next = || {
             let chunk = chunks.first()?.start;
             chunks.remove_before(chunk + 1);
@@ -117,7 +117,7 @@ mod tests {
         for seed in 0..200 {
             let mut random = fastrand::Rng::with_seed(seed);
             let [(one, one_model), (other, other_model)] = [(); 2].map(|()| {
-                let mut chunks = Chunks::default();
+                let mut chunks = ChunkSet::default();
                 let mut model = BTreeSet::new();
                 for _ in 0..20 {
                     let start = random.u64(0..100);
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn a_full_set_stays_small_and_forgets_nothing() {
         let mut random = fastrand::Rng::with_seed(1);
-        let mut chunks = Chunks::default();
+        let mut chunks = ChunkSet::default();
         let mut model = BTreeSet::new();
         for _ in 0..2 * MAX_RANGES {
             let chunk = random.u64(0..1 << 19);

@@ -42,7 +42,7 @@ pub use service::Relay;
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The host on which a relay runs.
-pub struct Settings {
+pub struct RelaySettings {
     pub run_dir: RunDir,
     pub volumes: VolumeDir,
     /// The account that VMs run as.

@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::Duration;
 use std::{io, thread};
 
-use blixard_model::replication::Order;
+use blixard_model::replication::ReplicationOrder;
 use blixard_model::types::{Attempt, NodeId};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 use crate::channel::Channel;
-use crate::standby::CopyError;
-use crate::wire::Hello;
+use crate::standby::StandbyCopyError;
+use crate::wire::ReplicationHello;
 
 /// Waits until one of `fds` is ready, or for `timeout`. It may return early.
 pub fn wait(fds: &mut [PollFd<'_>], timeout: Duration) {
@@ -20,25 +20,25 @@ pub fn wait(fds: &mut [PollFd<'_>], timeout: Duration) {
 }
 
 /// A primary's connection, after its first message.
-pub struct Incoming {
+pub struct IncomingPrimary {
     pub channel: Channel,
     pub from: NodeId,
-    pub hello: Hello,
+    pub hello: ReplicationHello,
     pub note: Vec<u8>,
 }
 
 #[derive(Default)]
-pub struct Inbox {
-    pub order: Option<Order>,
+pub struct ReplicationInbox {
+    pub order: Option<ReplicationOrder>,
     /// The newest connection from the ordered primary.
-    pub incoming: Option<Incoming>,
+    pub incoming: Option<IncomingPrimary>,
     /// The clients that wait for the volumes to be free to change.
     pub diverging: Vec<UnixStream>,
     /// The launchers that can start QEMU paused.
     pub starting: Vec<UnixStream>,
     pub verifying: Option<UnixStream>,
     /// A live migration's request to seal the copy of this attempt. Dropping the sender refuses it.
-    pub sealing: Option<(Attempt, mpsc::SyncSender<Result<(), CopyError>>)>,
+    pub sealing: Option<(Attempt, mpsc::SyncSender<Result<(), StandbyCopyError>>)>,
     /// A live migration's request to send the note to the standby without waiting for the next ping.
     pub sends_note: bool,
     /// The clients that wait for the note to be sent.
@@ -49,7 +49,7 @@ pub struct Inbox {
     pub is_stopping: bool,
 }
 
-pub struct Mailbox<I = Inbox> {
+pub struct Mailbox<I = ReplicationInbox> {
     inbox: Mutex<I>,
     event: OwnedFd,
 }

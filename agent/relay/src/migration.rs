@@ -5,7 +5,7 @@
 //! ```
 //!
 //! QEMU decides when to pause the guest, and resumes it by itself if the stream then fails. So the stream alone never
-//! entitles the target to the guest. Only [`wire::Message::End`] does, which the source's relay sends once QEMU has
+//! entitles the target to the guest. Only [`wire::MigrationMessage::End`] does, which the source's relay sends once QEMU has
 //! completed the migration and the instance is on hold.
 //!
 //! Each migration has one thread. Its successor after a restart needs only the hold and the status: a stream that has not
@@ -17,14 +17,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_host::hypervisor::qmp::Monitor;
-use blixard_host::migration::{MigrationStatus, Progress};
+use blixard_host::migration::{MigrationProgress, MigrationStatus};
 use blixard_host::run_dir::{self, RunDir};
-use blixard_model::migration::{Failure, Order, Report, Step};
+use blixard_model::migration::{MigrationFailure, MigrationOrder, MigrationReport, MigrationStep};
 use blixard_model::types::{InstanceId, NodeId};
 use blixard_model::untrusted;
 use blixard_sys::error_chain;
 
-use crate::Settings;
+use crate::RelaySettings;
 use crate::channel::Channel;
 use crate::mailbox::Mailbox;
 use crate::primary::arrival;
@@ -50,18 +50,18 @@ const MAX_CLOCK_LAG: Duration = Duration::from_secs(1);
 const MAX_ERROR_CHARS: usize = 400;
 
 /// A source's connection, after its first message.
-pub(crate) struct Incoming {
+pub(crate) struct IncomingSource {
     pub channel: Channel,
     pub from: NodeId,
-    pub hello: wire::Hello,
+    pub hello: wire::MigrationHello,
     /// The payload of that message.
     pub hardware: Vec<u8>,
 }
 
 #[derive(Default)]
-pub(crate) struct Inbox {
-    pub order: Option<Order>,
-    pub incoming: Option<Incoming>,
+pub(crate) struct MigrationInbox {
+    pub order: Option<MigrationOrder>,
+    pub incoming: Option<IncomingSource>,
     /// Whether the relay is exiting.
     pub is_stopping: bool,
 }
@@ -70,12 +70,12 @@ pub(crate) struct Inbox {
 pub(crate) struct Migrator {
     shared: Arc<Shared>,
     instance: InstanceId,
-    mailbox: Arc<Mailbox<Inbox>>,
+    mailbox: Arc<Mailbox<MigrationInbox>>,
     arrival: Option<target::Arrival>,
 }
 
 impl Migrator {
-    pub fn new(shared: Arc<Shared>, instance: InstanceId, mailbox: Arc<Mailbox<Inbox>>) -> Self {
+    pub fn new(shared: Arc<Shared>, instance: InstanceId, mailbox: Arc<Mailbox<MigrationInbox>>) -> Self {
         Self { shared, instance, mailbox, arrival: None }
     }
 
@@ -88,16 +88,18 @@ impl Migrator {
             // is not reported before the failure that has caused it.
             let mut link = None;
             let result = match &order.step {
-                Step::Check => self.check(&order).map(|(_, guest)| Some(Report::Checked(guest.booted))),
-                Step::Send { .. } => self.send(&order, &mut link).map(|()| None),
-                Step::Release => Ok(self.release(&order)),
-                Step::Receive { from, .. } => self.receive(&order, *from),
-                Step::Activate { .. } => Ok(self.activate(&order)),
+                MigrationStep::Check => {
+                    self.check(&order).map(|(_, guest)| Some(MigrationReport::Checked(guest.booted)))
+                }
+                MigrationStep::Send { .. } => self.send(&order, &mut link).map(|()| None),
+                MigrationStep::Release => Ok(self.release(&order)),
+                MigrationStep::Receive { from, .. } => self.receive(&order, *from),
+                MigrationStep::Activate { .. } => Ok(self.activate(&order)),
             };
 
             let report = result.unwrap_or_else(|failure| {
                 tracing::warn!(instance = %self.instance, error = %failure, "cannot migrate a guest");
-                Some(Report::Failed(failure))
+                Some(MigrationReport::Failed(failure))
             });
             if report.is_some() {
                 self.publish(&order, report, None);
@@ -115,7 +117,7 @@ impl Migrator {
         }
     }
 
-    fn settings(&self) -> &Settings {
+    fn settings(&self) -> &RelaySettings {
         &self.shared.settings
     }
 
@@ -123,14 +125,14 @@ impl Migrator {
         &self.settings().run_dir
     }
 
-    fn order(&self) -> Option<Order> {
+    fn order(&self) -> Option<MigrationOrder> {
         let inbox = self.mailbox.lock();
         if inbox.is_stopping { None } else { inbox.order.clone() }
     }
 
     /// Returns whether the current order is for the same step of the same migration, whatever its details.
-    fn has_order(&self, order: &Order) -> bool {
-        let kind = |order: &Order| (order.attempt, std::mem::discriminant(&order.step));
+    fn has_order(&self, order: &MigrationOrder) -> bool {
+        let kind = |order: &MigrationOrder| (order.attempt, std::mem::discriminant(&order.step));
         self.order().is_some_and(|current| kind(&current) == kind(order))
     }
 
@@ -139,12 +141,12 @@ impl Migrator {
         if let Activity::Qemu(pid) = self.settings().hypervisors.activity(&self.instance) { Some(pid) } else { None }
     }
 
-    fn monitor(&self, pid: i32) -> Result<Monitor, Failure> {
+    fn monitor(&self, pid: i32) -> Result<Monitor, MigrationFailure> {
         self.settings().hypervisors.monitor(&self.instance, pid).map_err(failed)
     }
 
     /// Writes the migration's status, and notifies the agent of a report.
-    fn publish(&self, order: &Order, report: Option<Report>, progress: Option<Progress>) {
+    fn publish(&self, order: &MigrationOrder, report: Option<MigrationReport>, progress: Option<MigrationProgress>) {
         let is_mirrored = self.arrival.as_ref().is_some_and(|arrival| arrival.is_mirrored(order.attempt));
         let status = MigrationStatus { report: report.map(|report| (order.attempt, report)), progress, is_mirrored };
         if let Err(error) = run_dir::write(&self.run_dir().migration_status(&self.instance), &status) {
@@ -165,7 +167,7 @@ impl Migrator {
     }
 
     /// Repeats `step` until it succeeds or the order changes.
-    fn persist<T>(&self, order: &Order, mut step: impl FnMut() -> Result<T, Failure>) -> Option<T> {
+    fn persist<T>(&self, order: &MigrationOrder, mut step: impl FnMut() -> Result<T, MigrationFailure>) -> Option<T> {
         let mut logged = None;
         while self.has_order(order) {
             match step() {
@@ -188,15 +190,15 @@ fn sanitise(message: &str) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-fn failed(error: impl std::error::Error + 'static) -> Failure {
+fn failed(error: impl std::error::Error + 'static) -> MigrationFailure {
     failed_with(&error_chain(&error))
 }
 
-fn failed_with(message: &str) -> Failure {
-    Failure::Error(sanitise(message))
+fn failed_with(message: &str) -> MigrationFailure {
+    MigrationFailure::Error(sanitise(message))
 }
 
 /// Returns a connected pair of sockets: this process's end, and QEMU's.
-fn socket_pair() -> Result<(UnixStream, OwnedFd), Failure> {
+fn socket_pair() -> Result<(UnixStream, OwnedFd), MigrationFailure> {
     UnixStream::pair().map(|(own, other)| (own, other.into())).map_err(failed)
 }

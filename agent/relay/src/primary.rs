@@ -1,6 +1,6 @@
 //! The primary's role: passes the guest's writes to the standby, resyncs the copy, and guarantees that it is in sync.
 //!
-//! A write is acknowledged once each [`Replica`] has either stored it, or may diverge, in which case the write's chunks are
+//! A write is acknowledged once each [`PrimaryReplica`] has either stored it, or may diverge, in which case the write's chunks are
 //! marked for its next resync. In every other case the write waits.
 
 use std::io::Read as _;
@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use blixard_host::migration::MigrationHold;
 use blixard_host::relay::ReplicationStatus;
 use blixard_host::run_dir;
-use blixard_host::volumes::watch::Event;
-use blixard_model::replication::{CopyReport, Guard, Order, PrimaryOrder};
+use blixard_host::volumes::watch::WatchEvent;
+use blixard_model::replication::{CopyReport, Guard, PrimaryOrder, ReplicationOrder};
 use blixard_model::types::{Attempt, Generation, NodeId, Timestamp};
 use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{Lineage, Position, Watermark};
+use crate::wire::{CopyPosition, Lineage, Watermark};
 use crate::worker::Worker;
 
 pub mod arrival;
@@ -37,8 +37,8 @@ pub mod watermark;
 mod write_behind;
 
 use guest::{MirroredGuest, Mirrors};
-use replica::Replica;
-use source::{Source, Stamp};
+use replica::PrimaryReplica;
+use source::{ImageStamp, SourceImages};
 
 /// The interval at which hypervisors and timeouts are checked.
 const TICK: Duration = Duration::from_millis(100);
@@ -61,14 +61,14 @@ struct Stored {
     /// The hypervisor that may have mirror jobs.
     mirrors: Option<Mirrors>,
     /// The files as they were when every change was last accounted for, while no hypervisor is mirrored.
-    stamp: Option<Stamp>,
+    stamp: Option<ImageStamp>,
     /// Whether a comparison has found a difference that the note does not record yet.
     #[serde(default)]
     differs: bool,
-    /// See [`Replica::position`]. A guarantee outlasts the relay, so the next one must still detect a rollback.
+    /// See [`PrimaryReplica::position`]. A guarantee outlasts the relay, so the next one must still detect a rollback.
     #[serde(default)]
-    positions: Vec<(NodeId, Position)>,
-    /// See [`Replica::closed_lineage`], likewise.
+    positions: Vec<(NodeId, CopyPosition)>,
+    /// See [`PrimaryReplica::closed_lineage`], likewise.
     #[serde(default)]
     connections: Vec<(NodeId, Lineage)>,
     /// The last watermark that is known to be on disk.
@@ -91,8 +91,8 @@ impl Stored {
         }
     }
 
-    fn replica_for(&self, order: &PrimaryOrder) -> Replica {
-        let mut replica = Replica::new(order.clone(), self.guard_for(order));
+    fn replica_for(&self, order: &PrimaryOrder) -> PrimaryReplica {
+        let mut replica = PrimaryReplica::new(order.clone(), self.guard_for(order));
         if let Some((_, position)) = self.positions.iter().find(|(standby, _)| *standby == order.standby) {
             replica.position = *position;
         }
@@ -113,11 +113,11 @@ impl Stored {
 pub struct Primary<'a> {
     worker: &'a mut Worker,
     /// The standby's copy, and that of any successor. Empty once the role is ending.
-    replicas: Vec<Replica>,
+    replicas: Vec<PrimaryReplica>,
     state: Stored,
     /// The version of `state` that is in the run directory.
     stored: Option<Stored>,
-    source: Option<Source>,
+    source: Option<SourceImages>,
     surveyor: source::Surveyor,
     guest: MirroredGuest,
     checkpoints: checkpoint::Checkpoints,
@@ -136,7 +136,9 @@ impl<'a> Primary<'a> {
         let path = worker.settings().run_dir.relay_primary(&worker.instance);
         let stored: Option<Stored> = run_dir::read(&path).unwrap_or_default();
         let order = match &worker.mailbox.lock().order {
-            Some(Order::Primary(order)) if stored.as_ref().is_none_or(|stored| stored.since == order.since) => {
+            Some(ReplicationOrder::Primary(order))
+                if stored.as_ref().is_none_or(|stored| stored.since == order.since) =>
+            {
                 Some(order.clone())
             }
             _ => None,
@@ -144,7 +146,7 @@ impl<'a> Primary<'a> {
 
         let recover = |order: &PrimaryOrder| match &stored {
             Some(stored) => stored.replica_for(order),
-            None => Replica::new(order.clone(), Guard::recover(None, order)),
+            None => PrimaryReplica::new(order.clone(), Guard::recover(None, order)),
         };
         let since = order.as_ref().map_or_default(|order| order.since);
         let mut primary = Self {
@@ -170,7 +172,7 @@ impl<'a> Primary<'a> {
         }
 
         // From now on, the guest starts without asking the relay.
-        _ = primary.record_event(Event::Unwatched);
+        _ = primary.record_event(WatchEvent::Unwatched);
         if let Err(error) = run_dir::remove(&path) {
             tracing::warn!(error = error_chain(&error), "cannot remove a primary's state");
         }
@@ -196,7 +198,7 @@ impl<'a> Primary<'a> {
 
             // Wait for a socket, a delivery or the next step that is due. A change or a delivery makes a tick due at
             // once.
-            let steps = self.replicas.iter().filter_map(Replica::next_step);
+            let steps = self.replicas.iter().filter_map(PrimaryReplica::next_step);
             let next_step = steps.fold(next_tick, Instant::min);
             let reads_writes = self.accepts_writes();
             let guests = self.guest.server.iter().flat_map(|server| server.poll_fds(reads_writes));
@@ -209,7 +211,7 @@ impl<'a> Primary<'a> {
     }
 
     fn tick_interval(&self) -> Duration {
-        let is_quiet = !self.replicas.is_empty() && self.replicas.iter().all(Replica::is_quiet);
+        let is_quiet = !self.replicas.is_empty() && self.replicas.iter().all(PrimaryReplica::is_quiet);
         match self.guest.is_starting() {
             true if self.guest.is_held => FAST_TICK,
             false if is_quiet && !self.guest.is_held && !self.is_reconnecting() => SLOW_TICK,
@@ -268,7 +270,7 @@ impl<'a> Primary<'a> {
         }
 
         let order = match &self.worker.mailbox.lock().order {
-            Some(Order::Primary(order)) if order.since == self.state.since => Some(order.clone()),
+            Some(ReplicationOrder::Primary(order)) if order.since == self.state.since => Some(order.clone()),
             _ => None,
         };
         if order.is_none() {
@@ -283,7 +285,7 @@ impl<'a> Primary<'a> {
             let known = before.iter().position(|replica| replica.order.standby == order.standby);
             let mut replica = match known {
                 Some(index) => before.remove(index),
-                None => Replica::new(order.clone(), Guard::Free),
+                None => PrimaryReplica::new(order.clone(), Guard::Free),
             };
             replica.follow(order.clone());
             self.replicas.push(replica);
@@ -308,7 +310,7 @@ impl<'a> Primary<'a> {
     }
 
     fn disconnect(&mut self) {
-        self.replicas.iter_mut().for_each(Replica::disconnect);
+        self.replicas.iter_mut().for_each(PrimaryReplica::disconnect);
     }
 
     fn mark_all_dirty(&mut self) {
@@ -322,7 +324,7 @@ impl<'a> Primary<'a> {
         self.state.guard = self.replicas.first().map_or(Guard::Free, |replica| replica.guard);
         self.state.successor_guard = self.replicas.get(1).map(|replica| replica.guard);
         self.state.positions = self.replicas.iter().map(|replica| (replica.order.standby, replica.position)).collect();
-        let connection = |replica: &Replica| Some((replica.order.standby, replica.closed_lineage?));
+        let connection = |replica: &PrimaryReplica| Some((replica.order.standby, replica.closed_lineage?));
         self.state.connections = self.replicas.iter().filter_map(connection).collect();
         if self.stored.as_ref() != Some(&self.state) {
             match run_dir::write(&self.worker.settings().run_dir.relay_primary(&self.worker.instance), &self.state) {

@@ -103,9 +103,9 @@ pub trait Hypervisors: Send + Sync {
 }
 
 /// The hypervisors in this host's units, whose working directories are in the given directory.
-pub struct Units(pub VolumeDir);
+pub struct UnitHypervisors(pub VolumeDir);
 
-impl Units {
+impl UnitHypervisors {
     fn directory(&self, instance: &InstanceId) -> PathBuf {
         self.0.path(&instance.to_string())
     }
@@ -115,7 +115,7 @@ impl Units {
     }
 }
 
-impl Hypervisors for Units {
+impl Hypervisors for UnitHypervisors {
     fn monitor(&self, instance: &InstanceId, pid: i32) -> Result<Monitor, MirrorError> {
         let socket = Pid::from_raw(pid).and_then(|pid| self.socket(instance, pid));
         let socket = socket.ok_or_else(|| io::Error::other("the process has exited"));

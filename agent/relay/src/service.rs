@@ -10,11 +10,11 @@ use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use blixard_host::relay::{OrdersFile, Request, Response, is_primary, write_line};
+use blixard_host::relay::{ControlRequest, ControlResponse, OrdersFile, is_primary, write_line};
 use blixard_host::run_dir;
 use blixard_model::limits;
-use blixard_model::migration::{Failure, Orders, Step};
-use blixard_model::replication::{CopyMode, Denial, Order};
+use blixard_model::migration::{MigrationFailure, MigrationOrders, MigrationStep};
+use blixard_model::replication::{CopyMode, Denial, ReplicationOrder};
 use blixard_model::types::{Attempt, Hash, InstanceId, NodeId};
 use blixard_sys::{error_chain, input};
 use rustix::event::{PollFd, PollFlags};
@@ -22,12 +22,12 @@ use rustix::net::{SendFlags, send};
 
 use crate::channel::Channel;
 use crate::handoff::Handoff;
-use crate::mailbox::{Inbox, Incoming, Mailbox};
+use crate::mailbox::{IncomingPrimary, Mailbox, ReplicationInbox};
 use crate::migration::{self, Migrator};
-use crate::primary::nbd::Server;
-use crate::standby::CopyError;
+use crate::primary::nbd::NbdServer;
+use crate::standby::StandbyCopyError;
 use crate::worker::Worker;
-use crate::{Settings, wire};
+use crate::{RelaySettings, wire};
 
 /// The relay exits after it has had nothing to do for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,11 +38,11 @@ const TICK: Duration = Duration::from_secs(1);
 const MAX_HANDSHAKES: usize = 64;
 
 /// An instance's thread.
-type Thread<I = Inbox> = (Arc<Mailbox<I>>, JoinHandle<()>);
+type Thread<I = ReplicationInbox> = (Arc<Mailbox<I>>, JoinHandle<()>);
 
 /// What the threads of a relay share.
 pub(crate) struct Shared {
-    pub settings: Settings,
+    pub settings: RelaySettings,
     /// The agents' connections, which get a byte whenever a status changes.
     watchers: Mutex<Vec<Arc<UnixStream>>>,
     /// Open while other hosts need to connect to this one.
@@ -56,9 +56,9 @@ pub(crate) struct Shared {
     /// They outlive an instance's thread, because a former primary has no order until the new one has installed its copy.
     pub handoffs: Mutex<BTreeMap<InstanceId, Handoff>>,
     /// The NBD servers of the hypervisors that wait for a guest, until the primary's role takes them over.
-    pub arrivals: Mutex<BTreeMap<InstanceId, Server>>,
+    pub arrivals: Mutex<BTreeMap<InstanceId, NbdServer>>,
     workers: Mutex<BTreeMap<InstanceId, Thread>>,
-    migrators: Mutex<BTreeMap<InstanceId, Thread<migration::Inbox>>>,
+    migrators: Mutex<BTreeMap<InstanceId, Thread<migration::MigrationInbox>>>,
     /// Wakes the main thread.
     mailbox: Arc<Mailbox>,
     clients: AtomicUsize,
@@ -76,7 +76,7 @@ pub struct Relay(Arc<Shared>);
 impl Relay {
     /// # Errors
     /// The process has too many open files.
-    pub fn new(settings: Settings) -> io::Result<Self> {
+    pub fn new(settings: RelaySettings) -> io::Result<Self> {
         Ok(Self(Arc::new(Shared {
             settings,
             watchers: Mutex::default(),
@@ -88,7 +88,7 @@ impl Relay {
             arrivals: Mutex::default(),
             workers: Mutex::default(),
             migrators: Mutex::default(),
-            mailbox: Mailbox::new(Inbox::default())?,
+            mailbox: Mailbox::new(ReplicationInbox::default())?,
             clients: AtomicUsize::new(0),
             handshakes: AtomicUsize::new(0),
         })))
@@ -220,7 +220,7 @@ impl Shared {
     fn load_orders(self: &Arc<Self>) {
         // The lock keeps older orders from being delivered after newer ones.
         let mut workers = lock(&self.workers);
-        let Settings { run_dir, volumes, .. } = &self.settings;
+        let RelaySettings { run_dir, volumes, .. } = &self.settings;
         let OrdersFile { boot, orders, migrations } = match run_dir::read(&run_dir.relay_orders()) {
             Ok(Some(file)) if !self.mailbox.lock().is_stopping => file,
             // Without orders nothing is known, so nothing may be removed.
@@ -234,8 +234,8 @@ impl Shared {
         // A source connects as soon as the target's thread has reported that it is ready, so the port is opened before
         // that thread gets its order.
         self.set_listening(
-            orders.values().any(|order| matches!(order, Order::Standby(_)))
-                || migrations.values().any(|order| matches!(order.step, Step::Receive { .. })),
+            orders.values().any(|order| matches!(order, ReplicationOrder::Standby(_)))
+                || migrations.values().any(|order| matches!(order.step, MigrationStep::Receive { .. })),
         );
         self.order_migrations(&migrations);
 
@@ -243,8 +243,9 @@ impl Shared {
         let all: BTreeSet<_> = known.chain(run_dir.relay_primaries()).chain(volumes.standby_copies()).collect();
         for instance in all {
             let order = orders.get(&instance).cloned();
-            let is_migrating =
-                migrations.get(&instance).is_some_and(|order| matches!(order.step, Step::Send { .. } | Step::Release));
+            let is_migrating = migrations
+                .get(&instance)
+                .is_some_and(|order| matches!(order.step, MigrationStep::Send { .. } | MigrationStep::Release));
             if let Some((mailbox, _)) = workers.get(&instance) {
                 mailbox.lock().is_migrating = is_migrating;
             }
@@ -252,7 +253,11 @@ impl Shared {
             match workers.get(&instance) {
                 Some((mailbox, _)) if mailbox.lock().order == order => {}
                 Some((mailbox, _)) => mailbox.deliver(|inbox| inbox.order = order),
-                None => match self.start_worker(&instance, boot, Inbox { order, is_migrating, ..Inbox::default() }) {
+                None => match self.start_worker(
+                    &instance,
+                    boot,
+                    ReplicationInbox { order, is_migrating, ..ReplicationInbox::default() },
+                ) {
                     Ok(worker) => drop(workers.insert(instance, worker)),
                     Err(error) => tracing::error!(%instance, %error, "cannot start a thread"),
                 },
@@ -260,7 +265,7 @@ impl Shared {
         }
     }
 
-    fn order_migrations(self: &Arc<Self>, orders: &Orders) {
+    fn order_migrations(self: &Arc<Self>, orders: &MigrationOrders) {
         let mut migrators = lock(&self.migrators);
         migrators.retain(|_, (_, thread)| !thread.is_finished());
         let interrupted = blixard_host::migration::statuses(&self.settings.run_dir);
@@ -271,7 +276,8 @@ impl Shared {
             match migrators.get(&instance) {
                 Some((mailbox, _)) if mailbox.lock().order == order => {}
                 Some((mailbox, _)) => mailbox.deliver(|inbox| inbox.order = order),
-                None => match self.start_migrator(&instance, migration::Inbox { order, ..Default::default() }) {
+                None => match self.start_migrator(&instance, migration::MigrationInbox { order, ..Default::default() })
+                {
                     Ok(migrator) => drop(migrators.insert(instance, migrator)),
                     Err(error) => tracing::error!(%instance, %error, "cannot start a thread"),
                 },
@@ -282,15 +288,15 @@ impl Shared {
     fn start_migrator(
         self: &Arc<Self>,
         instance: &InstanceId,
-        inbox: migration::Inbox,
-    ) -> io::Result<Thread<migration::Inbox>> {
+        inbox: migration::MigrationInbox,
+    ) -> io::Result<Thread<migration::MigrationInbox>> {
         let mailbox = Mailbox::new(inbox)?;
         let migrator = Migrator::new(Arc::clone(self), instance.clone(), Arc::clone(&mailbox));
         Ok((mailbox, thread::Builder::new().name(instance.to_string()).spawn(move || migrator.run())?))
     }
 
     /// Asks an instance's thread to seal the copy of `attempt`. The channel is closed if the copy is not complete.
-    pub(crate) fn seal(&self, instance: &InstanceId, attempt: Attempt) -> mpsc::Receiver<Result<(), CopyError>> {
+    pub(crate) fn seal(&self, instance: &InstanceId, attempt: Attempt) -> mpsc::Receiver<Result<(), StandbyCopyError>> {
         let (sender, result) = mpsc::sync_channel(1);
         if let Some(mailbox) = self.mailbox_of(instance) {
             mailbox.deliver(|inbox| inbox.sealing = Some((attempt, sender)));
@@ -305,7 +311,12 @@ impl Shared {
         }
     }
 
-    fn start_worker(self: &Arc<Self>, instance: &InstanceId, boot: Hash, inbox: Inbox) -> io::Result<Thread> {
+    fn start_worker(
+        self: &Arc<Self>,
+        instance: &InstanceId,
+        boot: Hash,
+        inbox: ReplicationInbox,
+    ) -> io::Result<Thread> {
         let mailbox = Mailbox::new(inbox)?;
         let worker = Worker::new(Arc::clone(self), instance.clone(), boot, Arc::clone(&mailbox));
         Ok((mailbox, thread::Builder::new().name(instance.to_string()).spawn(move || worker.run())?))
@@ -324,7 +335,7 @@ impl Shared {
     /// Returns whether this host's copy of an instance's volumes is a replica, so that they get a standby after a move.
     pub(crate) fn has_replica(&self, instance: &InstanceId) -> bool {
         let order = self.mailbox_of(instance).and_then(|mailbox| mailbox.lock().order.clone());
-        matches!(order, Some(Order::Standby(order)) if order.mode != CopyMode::Move)
+        matches!(order, Some(ReplicationOrder::Standby(order)) if order.mode != CopyMode::Move)
     }
 
     fn idle_timeout(&self) -> Duration {
@@ -349,10 +360,10 @@ impl Shared {
         self.load_orders();
         self.mailbox.deliver(|_| {});
 
-        let (Request::Diverge(instance)
-        | Request::Start(instance)
-        | Request::Verify(instance)
-        | Request::SendNote(instance)) = &request
+        let (ControlRequest::Diverge(instance)
+        | ControlRequest::Start(instance)
+        | ControlRequest::Verify(instance)
+        | ControlRequest::SendNote(instance)) = &request
         else {
             self.watch(&Arc::new(client));
             return Ok(());
@@ -360,21 +371,25 @@ impl Shared {
 
         // An instance's thread takes over the socket, and a client must not be able to block that thread.
         client.set_nonblocking(true)?;
-        let mailbox =
-            self.mailbox_of(instance).filter(|mailbox| matches!(mailbox.lock().order, Some(Order::Primary(_))));
+        let mailbox = self
+            .mailbox_of(instance)
+            .filter(|mailbox| matches!(mailbox.lock().order, Some(ReplicationOrder::Primary(_))));
         match (mailbox, &request) {
-            (Some(mailbox), Request::Diverge(_)) => mailbox.deliver(|inbox| inbox.diverging.push(client)),
-            (Some(mailbox), Request::Start(_)) => mailbox.deliver(|inbox| inbox.starting.push(client)),
-            (Some(mailbox), Request::SendNote(_)) => mailbox.deliver(|inbox| inbox.awaiting_note.push(client)),
+            (Some(mailbox), ControlRequest::Diverge(_)) => mailbox.deliver(|inbox| inbox.diverging.push(client)),
+            (Some(mailbox), ControlRequest::Start(_)) => mailbox.deliver(|inbox| inbox.starting.push(client)),
+            (Some(mailbox), ControlRequest::SendNote(_)) => mailbox.deliver(|inbox| inbox.awaiting_note.push(client)),
             (Some(mailbox), _) => mailbox.deliver(|inbox| inbox.verifying = Some(client)),
             // The orders may make this host the primary although no thread has them yet.
-            (None, Request::Diverge(_) | Request::Start(_))
+            (None, ControlRequest::Diverge(_) | ControlRequest::Start(_))
                 if matches!(is_primary(&self.settings.run_dir, instance), Ok(false)) =>
             {
-                write_line(&client, &Response::Done)?;
+                write_line(&client, &ControlResponse::Done)?;
             }
             (None, _) => {
-                write_line(&client, &Response::Failed(format!("this host is not copying the volumes of {instance}")))?;
+                write_line(
+                    &client,
+                    &ControlResponse::Failed(format!("this host is not copying the volumes of {instance}")),
+                )?;
             }
         }
         Ok(())
@@ -399,31 +414,32 @@ impl Shared {
     }
 
     fn serve_source(&self, mut channel: Channel, from: NodeId) -> io::Result<()> {
-        let (hello, hardware) = channel.first_message::<migration::wire::Hello>()?;
+        let (hello, hardware) = channel.first_message::<migration::wire::MigrationHello>()?;
         let mailbox = lock(&self.migrators).get(&hello.instance).map(|(mailbox, _)| Arc::clone(mailbox));
-        let is_expected = |mailbox: &Arc<Mailbox<migration::Inbox>>| {
+        let is_expected = |mailbox: &Arc<Mailbox<migration::MigrationInbox>>| {
             mailbox.lock().order.as_ref().is_some_and(|order| {
                 order.attempt == hello.attempt
-                    && matches!(order.step, Step::Receive { from: source, .. } if source == from)
+                    && matches!(order.step, MigrationStep::Receive { from: source, .. } if source == from)
             })
         };
         if let Some(mailbox) = mailbox.filter(is_expected) {
-            mailbox.deliver(|inbox| inbox.incoming = Some(migration::Incoming { channel, from, hello, hardware }));
+            mailbox
+                .deliver(|inbox| inbox.incoming = Some(migration::IncomingSource { channel, from, hello, hardware }));
             return Ok(());
         }
-        let failure = Failure::Error("the target does not expect this migration".to_owned());
-        channel.send(&migration::wire::Response::Failed(failure), &[]);
+        let failure = MigrationFailure::Error("the target does not expect this migration".to_owned());
+        channel.send(&migration::wire::MigrationResponse::Failed(failure), &[]);
         channel.flush()
     }
 
     fn serve_primary(&self, mut channel: Channel, from: NodeId) -> io::Result<()> {
-        let (hello, note) = channel.first_message::<wire::Hello>()?;
-        let is_expected = |mailbox: &Arc<Mailbox>| matches!(&mailbox.lock().order, Some(Order::Standby(order)) if order.primary == from);
+        let (hello, note) = channel.first_message::<wire::ReplicationHello>()?;
+        let is_expected = |mailbox: &Arc<Mailbox>| matches!(&mailbox.lock().order, Some(ReplicationOrder::Standby(order)) if order.primary == from);
         if let Some(mailbox) = self.mailbox_of(&hello.instance).filter(is_expected) {
-            mailbox.deliver(|inbox| inbox.incoming = Some(Incoming { channel, from, hello, note }));
+            mailbox.deliver(|inbox| inbox.incoming = Some(IncomingPrimary { channel, from, hello, note }));
             return Ok(());
         }
-        channel.send(&wire::Response::Denied(Denial::Unexpected), &[]);
+        channel.send(&wire::ReplicationResponse::Denied(Denial::Unexpected), &[]);
         channel.flush()
     }
 }

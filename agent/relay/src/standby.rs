@@ -3,14 +3,16 @@
 use std::time::{Duration, Instant};
 
 use blixard_host::relay::ReplicationStatus;
-use blixard_model::replication::{Content, CopyMode, CopyState, Denial, Order, StandbyOrder, StandbyStep};
+use blixard_model::replication::{
+    CopyContent, CopyMode, CopyState, Denial, ReplicationOrder, StandbyOrder, StandbyStep,
+};
 use blixard_model::types::Attempt;
 use blixard_sys::error_chain;
 
-use crate::mailbox::Incoming;
+use crate::mailbox::IncomingPrimary;
 use crate::qemu::Activity;
 use crate::service::lock;
-use crate::wire::Response;
+use crate::wire::ReplicationResponse;
 use crate::worker::Worker;
 
 mod closed;
@@ -22,9 +24,9 @@ mod session;
 mod set_aside;
 mod undo;
 
-pub use copy::{Copy, CopyError};
+pub use copy::{Copy, StandbyCopyError};
 use edits::Edits;
-use session::{Session, SessionError};
+use session::{SessionError, StandbySession};
 
 const TICK: Duration = Duration::from_secs(1);
 /// The same while the new primary waits for this host's hypervisor to exit.
@@ -33,7 +35,7 @@ const HANDOVER_TICK: Duration = Duration::from_millis(10);
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
 /// Runs until the order is no longer that of a standby, or the relay stops.
-pub fn run(worker: &mut Worker) -> Result<(), CopyError> {
+pub fn run(worker: &mut Worker) -> Result<(), StandbyCopyError> {
     // A copy must be on the file system on which it would become the volumes.
     worker.settings().volumes.create_area(&worker.instance, &worker.settings().owner)?;
     let mut copy = Copy::load(worker)?;
@@ -50,7 +52,7 @@ pub fn run(worker: &mut Worker) -> Result<(), CopyError> {
 fn current_order(worker: &Worker) -> Option<StandbyOrder> {
     let inbox = worker.mailbox.lock();
     match &inbox.order {
-        Some(Order::Standby(order)) if !inbox.is_stopping => Some(order.clone()),
+        Some(ReplicationOrder::Standby(order)) if !inbox.is_stopping => Some(order.clone()),
         _ => None,
     }
 }
@@ -64,13 +66,13 @@ fn awaits_handover(worker: &Worker, order: &StandbyOrder) -> bool {
 struct Standby {
     copy: Copy,
     edits: Edits,
-    session: Option<Session>,
+    session: Option<StandbySession>,
     /// Why the last session or step failed.
     error: Option<String>,
 }
 
 impl Standby {
-    fn serve(&mut self, worker: &mut Worker) -> Result<(), CopyError> {
+    fn serve(&mut self, worker: &mut Worker) -> Result<(), StandbyCopyError> {
         loop {
             let Some(order) = current_order(worker) else { return Ok(()) };
             if awaits_handover(worker, &order) {
@@ -81,7 +83,7 @@ impl Standby {
 
             let (incoming, sealing) = {
                 let mut inbox = worker.mailbox.lock();
-                if !matches!(&inbox.order, Some(Order::Standby(current)) if *current == order) {
+                if !matches!(&inbox.order, Some(ReplicationOrder::Standby(current)) if *current == order) {
                     continue;
                 }
                 (inbox.incoming.take(), inbox.sealing.take())
@@ -148,10 +150,10 @@ impl Standby {
         worker: &Worker,
         order: &StandbyOrder,
         has_request: bool,
-    ) -> Result<(), CopyError> {
+    ) -> Result<(), StandbyCopyError> {
         let record = self.copy.record();
         let is_needed =
-            has_request || record.content == Content::Sealed || record.step(order) == Some(StandbyStep::Seal);
+            has_request || record.content == CopyContent::Sealed || record.step(order) == Some(StandbyStep::Seal);
         if self.edits.has_settled() || (self.edits.is_found() && is_needed) {
             self.close();
             self.copy.set_aside_edited(worker)?;
@@ -161,7 +163,7 @@ impl Standby {
     }
 
     /// Makes the copy permanent, and reopens it, if `order` requires that.
-    fn follow_order(&mut self, order: &StandbyOrder) -> Result<(), CopyError> {
+    fn follow_order(&mut self, order: &StandbyOrder) -> Result<(), StandbyCopyError> {
         if order.mode != CopyMode::Move && self.copy.stored().is_temporary {
             // A move's copy becomes a replica when replication is switched on, or when its primary is lost.
             self.copy.update(|stored| stored.is_temporary = false)?;
@@ -216,7 +218,7 @@ impl Standby {
     }
 
     /// Seals the copy, and keeps the session: a primary that has lost it would end the attempt before the handover.
-    fn seal_for_migration(&mut self, attempt: Attempt) -> Result<(), CopyError> {
+    fn seal_for_migration(&mut self, attempt: Attempt) -> Result<(), StandbyCopyError> {
         self.session.iter().try_for_each(|session| session.sync(&mut self.copy))?;
         self.copy.lend(attempt)
     }
@@ -239,7 +241,7 @@ impl Standby {
             if is_writing && waiting_since.elapsed() >= WRITE_PAUSE {
                 self.copy.is_written = false;
                 self.edits.accept(&self.copy);
-            } else if !is_writing && before.content == Content::Complete {
+            } else if !is_writing && before.content == CopyContent::Complete {
                 self.edits.look(&self.copy);
             }
 
@@ -257,7 +259,7 @@ impl Standby {
         }
     }
 
-    fn admit(&mut self, worker: &Worker, order: &StandbyOrder, mut incoming: Incoming, is_ready: bool) {
+    fn admit(&mut self, worker: &Worker, order: &StandbyOrder, mut incoming: IncomingPrimary, is_ready: bool) {
         let verdict = |copy: &Copy| {
             if is_ready {
                 copy.record().admit(order, incoming.from, incoming.hello.attempt, incoming.hello.resumes)
@@ -270,11 +272,11 @@ impl Standby {
             self.close();
         }
         if let Err(denial) = verdict(&self.copy) {
-            incoming.channel.send(&Response::Denied(denial), &[]);
+            incoming.channel.send(&ReplicationResponse::Denied(denial), &[]);
             _ = incoming.channel.flush();
             return;
         }
-        match Session::open(worker, &mut self.copy, order.mode, incoming) {
+        match StandbySession::open(worker, &mut self.copy, order.mode, incoming) {
             Ok(session) => (self.session, self.error) = (Some(session), None),
             Err(error) => self.error = Some(error_chain(&error)),
         }

@@ -1,6 +1,6 @@
 //! The messages between relays. The standby responds to every request, in order.
 //!
-//! A primary sends no request until [`Response::Welcome`] has arrived. The standby may admit a connection that the
+//! A primary sends no request until [`ReplicationResponse::Welcome`] has arrived. The standby may admit a connection that the
 //! primary has given up after a newer one, and its requests would overwrite newer data.
 //!
 //! The protocol's version is its ALPN name. A change that an older relay cannot decode needs a new name.
@@ -24,7 +24,7 @@ pub type Digest = [u8; 32];
 /// which chunks may differ.
 pub type Lineage = [u8; 16];
 
-/// Returns the name of the state in which a connection leaves the copy, from the new lineage in its [`Hello`].
+/// Returns the name of the state in which a connection leaves the copy, from the new lineage in its [`ReplicationHello`].
 ///
 /// A lineage outlasts writes, so it does not reveal that a host was rolled back. This name is valid only until the next
 /// connection.
@@ -41,7 +41,7 @@ pub struct ImageSpec {
 
 /// The first message of a connection. Its payload is a [`HelloPayload`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Hello {
+pub struct ReplicationHello {
     pub instance: InstanceId,
     pub attempt: Attempt,
     /// Whether the primary guarantees that the copy is in sync.
@@ -77,7 +77,7 @@ impl Watermark {
         self.series == other.series && self.count < other.count
     }
 
-    /// Returns the payload of a [`Request::Ping`].
+    /// Returns the payload of a [`ReplicationRequest::Ping`].
     pub fn encode(self) -> Vec<u8> {
         postcard::to_vec(&self).expect("it is serialisable")
     }
@@ -87,23 +87,23 @@ impl Watermark {
     }
 }
 
-/// A byte range of one of the images in [`Hello`].
+/// A byte range of one of the images in [`ReplicationHello`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Extent {
+pub struct ImageExtent {
     pub image: usize,
     pub offset: u64,
     pub bytes: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Request {
+pub enum ReplicationRequest {
     /// A guest's write, with its data as the payload.
-    Write(Extent),
-    Zero(Extent),
+    Write(ImageExtent),
+    Zero(ImageExtent),
     /// Compares one chunk with its digest, or any number of chunks with zeros.
-    Compare(Extent, Option<Digest>),
+    Compare(ImageExtent, Option<Digest>),
     /// Replaces one chunk with the payload. The standby reads it back from its disk before the resync ends.
-    Repair(Extent, Digest),
+    Repair(ImageExtent, Digest),
     /// Ends a resync.
     Finish,
     /// The payload is the volumes' current note.
@@ -113,10 +113,10 @@ pub enum Request {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Response {
+pub enum ReplicationResponse {
     Done,
     Differs,
-    Welcome(Content),
+    Welcome(AssumedContent),
     Denied(Denial),
     /// The standby's error message. The connection ends.
     Failed(String),
@@ -124,7 +124,7 @@ pub enum Response {
 
 /// What a primary may assume about the copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Content {
+pub enum AssumedContent {
     /// It has the lineage that the primary knows.
     Known,
     /// It consists of holes.
@@ -135,23 +135,23 @@ pub enum Content {
 /// The first part of a response's payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Durability {
-    /// With [`Content::Unknown`]: the copy had the lineage that the primary knows, until it lost its unsynced writes.
+    /// With [`AssumedContent::Unknown`]: the copy had the lineage that the primary knows, until it lost its unsynced writes.
     Crashed,
     /// This many of the connection's requests are on disk, which is none in a welcome.
     Synced(u64),
-    /// With [`Content::Unknown`]: the primary has sent the [`closed_lineage`] of the copy, which has not changed since.
+    /// With [`AssumedContent::Unknown`]: the primary has sent the [`closed_lineage`] of the copy, which has not changed since.
     Closed,
 }
 
 /// How far a copy has come. It grows with each sync that the standby reports, and goes back only with the standby's disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-pub struct Position {
+pub struct CopyPosition {
     /// The attempt of the last sync.
     pub attempt: Attempt,
     pub syncs: u64,
 }
 
-impl Position {
+impl CopyPosition {
     /// Returns the position of a copy that has not been synced since it was made in `attempt`.
     pub const fn first(attempt: Attempt) -> Self {
         Self { attempt, syncs: 0 }
@@ -162,7 +162,7 @@ impl Position {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Proof {
     /// The copy has every write that the standby has reported as synced, up to this position.
-    pub position: Position,
+    pub position: CopyPosition,
     /// In a welcome: the [`closed_lineage`] of the connection of which the copy has all writes, synced or not.
     pub closed: Option<Lineage>,
 }

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_host::relay::{ReplicationStatus, Response, write_line};
+use blixard_host::relay::{ControlResponse, ReplicationStatus, write_line};
 use blixard_host::run_dir;
-use blixard_model::replication::{CopyReport, Order};
+use blixard_model::replication::{CopyReport, ReplicationOrder};
 use blixard_model::types::{Attempt, Generation, Hash, InstanceId};
 use blixard_sys::error_chain;
 
-use crate::Settings;
+use crate::RelaySettings;
 use crate::handoff::Handoff;
 use crate::mailbox::Mailbox;
 use crate::primary::{Primary, arrival, watermark};
 use crate::qemu::Activity;
 use crate::service::{Shared, lock};
-use crate::standby::{self, Copy, CopyError};
+use crate::standby::{self, Copy, StandbyCopyError};
 
 /// The delay before a failed change of the files is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ impl Worker {
         Self { shared, instance, boot, mailbox, published: None }
     }
 
-    pub fn settings(&self) -> &Settings {
+    pub fn settings(&self) -> &RelaySettings {
         &self.shared.settings
     }
 
@@ -61,22 +61,22 @@ impl Worker {
             let order = self.mailbox.lock().order.clone();
             // The mirrors of an earlier order may still be attached.
             let was_primary = self.settings().run_dir.relay_primary(&self.instance).exists();
-            if !matches!(order, Some(Order::Primary(_))) && !was_primary {
+            if !matches!(order, Some(ReplicationOrder::Primary(_))) && !was_primary {
                 watermark::remove(&self);
             }
             let result = match &order {
-                Some(Order::Primary(_)) => self.run_primary(),
-                Some(Order::Install { attempt, since }) => {
+                Some(ReplicationOrder::Primary(_)) => self.run_primary(),
+                Some(ReplicationOrder::Install { attempt, since }) => {
                     self.install(*attempt, *since).map(|()| Some(Some((*attempt, CopyReport::Installed))))
                 }
                 _ if was_primary => self.run_primary(),
-                Some(Order::Standby(_)) => standby::run(&mut self).map(|()| None),
-                Some(Order::Remove { since }) => self.remove(*since).map(|()| Some(None)),
+                Some(ReplicationOrder::Standby(_)) => standby::run(&mut self).map(|()| None),
+                Some(ReplicationOrder::Remove { since }) => self.remove(*since).map(|()| Some(None)),
                 None => Copy::discard(&self).map(|()| Some(None)),
             };
             self.refuse_clients();
 
-            let is_installing = matches!(order, Some(Order::Install { .. }));
+            let is_installing = matches!(order, Some(ReplicationOrder::Install { .. }));
             if !is_installing {
                 installing_since = None;
             } else if installing_since.is_none() {
@@ -108,7 +108,7 @@ impl Worker {
         self.remove_status();
     }
 
-    fn install(&self, attempt: Attempt, since: Generation) -> Result<(), CopyError> {
+    fn install(&self, attempt: Attempt, since: Generation) -> Result<(), StandbyCopyError> {
         Copy::install(self, attempt, since)?;
         Ok(arrival::record_installation(self, attempt, since)?)
     }
@@ -120,7 +120,7 @@ impl Worker {
         }
     }
 
-    fn run_primary<T>(&mut self) -> Result<Option<T>, CopyError> {
+    fn run_primary<T>(&mut self) -> Result<Option<T>, StandbyCopyError> {
         // A copy from the time before the cluster was restored is not the primary's volumes.
         let discarded = Copy::discard(self);
         Primary::run(self);
@@ -130,8 +130,8 @@ impl Worker {
     /// Responds to the clients that arrived for a role that has ended.
     fn refuse_clients(&self) {
         let mut inbox = self.mailbox.lock();
-        if !matches!(inbox.order, Some(Order::Primary(_))) {
-            let response = Response::Failed(format!("the standby of {} has changed", self.instance));
+        if !matches!(inbox.order, Some(ReplicationOrder::Primary(_))) {
+            let response = ControlResponse::Failed(format!("the standby of {} has changed", self.instance));
             let verifying = inbox.verifying.take();
             let starting = std::mem::take(&mut inbox.starting);
             let awaiting_note = std::mem::take(&mut inbox.awaiting_note);
@@ -145,7 +145,7 @@ impl Worker {
         }
     }
 
-    fn remove(&self, since: Generation) -> Result<(), CopyError> {
+    fn remove(&self, since: Generation) -> Result<(), StandbyCopyError> {
         Copy::discard(self)?;
         self.replace_handoff(None);
 
@@ -154,7 +154,7 @@ impl Worker {
             && self.activity() == Activity::Idle
             && !volumes.set_aside_if_damaged(&self.instance, &note)?
         {
-            volumes.remove_superseded(&self.instance, &note, None).map_err(CopyError::Remove)?;
+            volumes.remove_superseded(&self.instance, &note, None).map_err(StandbyCopyError::Remove)?;
             tracing::info!(instance = %self.instance, "removed the volumes of a VM that has moved");
         }
         Ok(())
@@ -181,10 +181,10 @@ impl Worker {
 }
 
 /// Returns the status after an `order` has failed.
-fn failure(order: Option<&Order>, error: &CopyError) -> ReplicationStatus {
+fn failure(order: Option<&ReplicationOrder>, error: &StandbyCopyError) -> ReplicationStatus {
     let report = match order {
         // The cluster has taken these volumes for a copy that is in sync.
-        Some(Order::Standby(order)) if order.continues.is_some() && order.base.is_some() => {
+        Some(ReplicationOrder::Standby(order)) if order.continues.is_some() && order.base.is_some() => {
             Some((order.attempt, CopyReport::Invalidate))
         }
         _ => None,

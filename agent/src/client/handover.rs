@@ -22,13 +22,13 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
 const MOVE_FAILED: &str = "move-failed";
 
 /// The switch of the instance `name` to the host `to`, which `begun` has acknowledged.
-pub struct Handover<'a> {
+pub struct AwaitedHandover<'a> {
     pub name: &'a str,
     pub to: &'a str,
     pub begun: proto::MoveReply,
 }
 
-impl Handover<'_> {
+impl AwaitedHandover<'_> {
     /// Waits until the instance runs on the target, or until a stopped instance has its volumes there.
     pub async fn wait(&self, options: &WriteOptions) -> CliResult {
         let Self { name, to, .. } = self;

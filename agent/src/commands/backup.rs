@@ -17,7 +17,7 @@ use clap::Args;
 use super::offline::{Confirmation, OfflineArgs, absent_hosts_warning, confirm, short_id};
 use crate::client::connect;
 use crate::client::lookup::status_at;
-use crate::error::{BackupError, CliError, CliResult};
+use crate::error::{CliError, CliResult, ClusterBackupError};
 use crate::options::ReadOptions;
 use crate::output::text::current_style;
 
@@ -44,9 +44,9 @@ pub struct RestoreArgs {
 
 pub async fn backup(args: &BackupArgs) -> CliResult {
     let BackupArgs { file, options } = args;
-    let failed = |source| CliError::Backup(BackupError::Write { path: file.clone(), source });
+    let failed = |source| CliError::Backup(ClusterBackupError::Write { path: file.clone(), source });
     if file.exists() {
-        return Err(CliError::Backup(BackupError::Exists { path: file.clone() }));
+        return Err(CliError::Backup(ClusterBackupError::Exists { path: file.clone() }));
     }
 
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
@@ -61,14 +61,14 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
 
     // A write error may surface only at the sync. Sync first, so that the error is not reported as a damaged backup.
     unfinished.file().sync_all().map_err(failed)?;
-    let BackupSummary { head, lacks_saved_files } =
-        recovery::verify(unfinished.temporary_path()).map_err(|error| CliError::Backup(BackupError::Verify(error)))?;
+    let BackupSummary { head, lacks_saved_files } = recovery::verify(unfinished.temporary_path())
+        .map_err(|error| CliError::Backup(ClusterBackupError::Verify(error)))?;
 
     // The rest may be all that is left of a cluster, so it is kept, but not under the name of a complete backup.
     if lacks_saved_files {
         let path = file.with_added_extension(format!("{}.partial", head.taken_at.0));
         unfinished.persist(&path).map_err(failed)?;
-        return Err(CliError::Backup(BackupError::LacksSavedFiles { path }));
+        return Err(CliError::Backup(ClusterBackupError::LacksSavedFiles { path }));
     }
 
     let bytes = unfinished.file().metadata().map_err(failed)?.len();
@@ -94,7 +94,7 @@ pub async fn restore(args: &RestoreArgs) -> CliResult {
     if let Some(name) = &name
         && !args.file.exists()
     {
-        return Err(CliError::Backup(BackupError::VmName(name.clone())));
+        return Err(CliError::Backup(ClusterBackupError::VmName(name.clone())));
     }
 
     // `blixard backup VM` has the same confusion, and creates a file of that name.
@@ -102,7 +102,7 @@ pub async fn restore(args: &RestoreArgs) -> CliResult {
     if let Some(name) = name
         && is_in_cluster(&name, &config.node.run_dir).await
     {
-        return Err(CliError::Backup(BackupError::VmName(name)));
+        return Err(CliError::Backup(ClusterBackupError::VmName(name)));
     }
 
     let restorable = recovery::load_backup(&args.file, config, Level::NEWEST).map_err(CliError::Recovery)?;

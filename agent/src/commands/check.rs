@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use blixard_daemon::config::Config;
-use blixard_host::import::boot::{Firmware, Hardware, Mismatch};
-use blixard_host::import::{SourceError, seed};
+use blixard_host::import::boot::{DiskHardware, Firmware, Mismatch};
+use blixard_host::import::{ImportSourceError, seed};
 use blixard_host::launcher;
 use blixard_host::runner::Runner;
-use blixard_host::volumes::progress::Progress;
+use blixard_host::volumes::progress::VolumeProgress;
 use blixard_model::manifest::ManifestError;
 use blixard_sys::amounts;
 use clap::Args;
@@ -50,13 +50,13 @@ pub fn check_image(args: &CheckImageArgs) -> Result<ExitCode, CliError> {
 }
 
 /// Returns the disk's size in MiB. A mismatch is an error only with hardware that the arguments state.
-fn check_disk(args: &CheckImageArgs) -> Result<u64, SourceError> {
-    let mut contents = seed::check(&args.file, args.size, &std::env::temp_dir(), &Progress::default())?;
-    let hardware = Hardware { firmware: args.firmware, sector_bytes: args.sector_size };
+fn check_disk(args: &CheckImageArgs) -> Result<u64, ImportSourceError> {
+    let mut contents = seed::check(&args.file, args.size, &std::env::temp_dir(), &VolumeProgress::default())?;
+    let hardware = DiskHardware { firmware: args.firmware, sector_bytes: args.sector_size };
     if let Some(mismatch) = contents.layout.and_then(|layout| layout.mismatch(hardware)) {
         // The guest may boot from another disk.
-        if mismatch != Mismatch::NoBootLoader && hardware != Hardware::default() {
-            return Err(SourceError::Hardware(mismatch));
+        if mismatch != Mismatch::NoBootLoader && hardware != DiskHardware::default() {
+            return Err(ImportSourceError::Hardware(mismatch));
         }
         contents.warnings.push(format!("it {mismatch}\nhint: {}", mismatch.remedy()));
     }

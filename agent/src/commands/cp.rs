@@ -8,7 +8,7 @@ use blixard_proto::api as proto;
 use clap::Args;
 use download::Download;
 
-use super::ssh::session::Session;
+use super::ssh::session::SshSession;
 use super::trial::{self, SourceArgs};
 use crate::client::connect;
 use crate::client::lookup::{only_instance, read_status};
@@ -82,7 +82,7 @@ pub async fn cp(args: &CpArgs) -> CliResult {
     arguments.push(scp_operand(source, guest_source, &instance));
     arguments.push(scp_operand(destination, guest_destination, &instance));
 
-    let session = Session { socket: &socket.socket, user: guest.user, instance: &instance, port: *port, copy: None };
+    let session = SshSession { socket: &socket.socket, user: guest.user, instance: &instance, port: *port, copy: None };
     if stored.is_stored() {
         let download = if *recursive { Download::new(guest.path, destination.as_ref()) } else { None };
         if *recursive && download.is_none() {

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use blixard_daemon::doctor::{CHECKS, Cluster, Finding, Host, Severity};
+use blixard_daemon::doctor::{CHECKS, CheckSeverity, ClusterFacts, Finding, Host};
 use blixard_model::types::NodeName;
 use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
@@ -52,10 +52,10 @@ pub async fn doctor(DoctorArgs { hosts, options }: &DoctorArgs) -> CliResult {
     if let Some(refusal) = refusals.find(|refusal| refusal.code() == Code::PermissionDenied) {
         return Err(CliError::Rpc(refusal.clone()));
     }
-    let mut findings = Cluster::new(examined, volumes.into_inner().volumes).findings();
+    let mut findings = ClusterFacts::new(examined, volumes.into_inner().volumes).findings();
     findings.retain(|finding| hosts.is_empty() || hosts.iter().any(|name| name.as_str() == finding.host));
 
-    let is_healthy = findings.iter().all(|finding| finding.severity < Severity::Fault);
+    let is_healthy = findings.iter().all(|finding| finding.severity < CheckSeverity::Fault);
     let mut text = report(&findings, !hosts.is_empty(), wants_colour());
     if !status.problems.is_empty() {
         let _ = write!(text, "; `blixard status` lists {}", count(status.problems.len(), "problem"));
@@ -91,9 +91,9 @@ fn report(findings: &[Finding], shows_all: bool, coloured: bool) -> String {
             continue;
         }
 
-        shown.retain(|finding| shows_all || finding.severity > Severity::Ok);
+        shown.retain(|finding| shows_all || finding.severity > CheckSeverity::Ok);
         if shown.is_empty() {
-            text += &render_entry(check, Severity::Ok, passed, coloured);
+            text += &render_entry(check, CheckSeverity::Ok, passed, coloured);
             continue;
         }
 
@@ -103,8 +103,8 @@ fn report(findings: &[Finding], shows_all: bool, coloured: bool) -> String {
         }
     }
 
-    let faults = findings.iter().filter(|finding| finding.severity == Severity::Fault).count();
-    let warnings = findings.iter().filter(|finding| finding.severity == Severity::Warning).count();
+    let faults = findings.iter().filter(|finding| finding.severity == CheckSeverity::Fault).count();
+    let warnings = findings.iter().filter(|finding| finding.severity == CheckSeverity::Warning).count();
     format!("{text}\n{}, {}", count(faults, "fault"), count(warnings, "warning"))
 }
 
@@ -125,11 +125,11 @@ fn describe_group(group: &[&Finding]) -> String {
 }
 
 /// Renders one entry of the report: the severity, the check, and the lines of `message` in a third column.
-fn render_entry(check: &str, severity: Severity, message: &str, coloured: bool) -> String {
+fn render_entry(check: &str, severity: CheckSeverity, message: &str, coloured: bool) -> String {
     let (word, colour) = match severity {
-        Severity::Ok => ("ok", Colour::Good),
-        Severity::Warning => ("warning", Colour::Waiting),
-        Severity::Fault => ("fault", Colour::Bad),
+        CheckSeverity::Ok => ("ok", Colour::Good),
+        CheckSeverity::Warning => ("warning", Colour::Waiting),
+        CheckSeverity::Fault => ("fault", Colour::Bad),
     };
     let mut prefix = format!("{}  {check:<12}  ", paint(&format!("{word:<7}"), colour, coloured));
 

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use blixard_proto::api as proto;
 use clap::Args;
-use session::Session;
+use session::SshSession;
 
 use super::console::{StreamTarget, open, read_keys};
 use crate::client::connect;
@@ -48,7 +48,7 @@ pub async fn ssh(args: &SshArgs) -> CliResult {
     let instance = only_instance(&mut client, name).await?.name;
     let mut arguments = ["-l", user, "--", &instance].map(str::to_owned).to_vec();
     arguments.extend_from_slice(command);
-    Session { socket: &socket.socket, user, instance: &instance, port: *port, copy: None }
+    SshSession { socket: &socket.socket, user, instance: &instance, port: *port, copy: None }
         .run(client, "ssh", &arguments)
         .await
 }

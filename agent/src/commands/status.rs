@@ -9,13 +9,13 @@ use crate::client::connect;
 use crate::client::follow::stdout_closed;
 use crate::error::{CliError, CliResult};
 use crate::options::ReadOptions;
-use crate::output::format::Layout;
+use crate::output::format::TextLayout;
 use crate::output::stdout::{print, write_out};
 use crate::output::terminal::clear_screen;
 use crate::output::text::current_style;
 use crate::output::{json, status, table, text};
 
-pub async fn status(options: &ReadOptions, watch: bool, layout: Layout) -> CliResult {
+pub async fn status(options: &ReadOptions, watch: bool, layout: TextLayout) -> CliResult {
     let as_json = options.output.json;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::StatusRequest { freshness: options.freshness().into() };
@@ -41,7 +41,7 @@ pub async fn status(options: &ReadOptions, watch: bool, layout: Layout) -> CliRe
     Err(CliError::AgentStopped { path: options.path().to_owned() })
 }
 
-fn status_text(reply: proto::StatusReply, as_json: bool, layout: Layout) -> String {
+fn status_text(reply: proto::StatusReply, as_json: bool, layout: TextLayout) -> String {
     if as_json {
         let json = serde_json::to_string(&json::ClusterStatus::from(reply))
             .expect("a status contains only strings and numbers");

@@ -19,7 +19,7 @@ use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::Socket;
 use crate::output::stdout::{print, write_out};
-use crate::output::table::{Cell, Colour, Table};
+use crate::output::table::{Cell, Colour, TextTable};
 use crate::output::terminal::clear_screen;
 use crate::output::width;
 use crate::output::wrap::fold;
@@ -318,7 +318,7 @@ fn tables(hosts: &[UsageRow], vms: &[UsageRow], coloured: bool) -> String {
 /// Renders a table that has the columns `names`, followed by those of the usage.
 fn usage_table(names: &[&'static str], rows: Vec<Vec<Cell>>, coloured: bool) -> String {
     let header = [names, &["CPUS", "MEMORY", "DISK", "RECEIVED", "SENT", "READ", "WRITE", "IOPS"]].concat();
-    let mut table = Table { header, rows };
+    let mut table = TextTable { header, rows };
     table.fit(width::stdout(), &["DISK"]);
     table.render(coloured)
 }

@@ -22,9 +22,9 @@ use job::{PlannedJob, TrialJob};
 
 use super::console::console_of_copy;
 use super::cp::download::{Download, NO_TAR};
-use super::ssh::session::{CopyLogin, Session};
+use super::ssh::session::{CopyLogin, SshSession};
 use super::volume::meter::{Meter, REFRESH_INTERVAL, interrupted};
-use super::volume::request::{Access, Place, Request, Wait, failure, only};
+use super::volume::request::{Access, Place, VolumeJobRequest, Wait, failure, only};
 use crate::client::lookup::only_instance;
 use crate::client::{Client, connect};
 use crate::error::code::ErrorCode;
@@ -97,7 +97,7 @@ impl SourceArgs {
     }
 
     /// Returns the job for a copy of `instance`, and its parameters.
-    async fn plan(&self, instance: &str, socket: &Path) -> Result<(Request, proto::TrialSpec), CliError> {
+    async fn plan(&self, instance: &str, socket: &Path) -> Result<(VolumeJobRequest, proto::TrialSpec), CliError> {
         let options = WriteOptions { output: OutputFormat::TEXT, socket: Socket { socket: socket.to_owned() } };
         let PlannedJob { mut request, trial, spare_host } = job::plan_one(instance, &options).await?;
         if self.is_stored() {
@@ -118,13 +118,13 @@ impl SourceArgs {
     }
 
     /// Returns whether `other` lists the same backups or snapshots as the host of `request`. Each may have a directory of its own.
-    async fn has_same_source(&self, request: &Request, other: &str, options: &WriteOptions) -> bool {
+    async fn has_same_source(&self, request: &VolumeJobRequest, other: &str, options: &WriteOptions) -> bool {
         let operation = if self.backup { VolumeOperation::ListBackups } else { VolumeOperation::ListSnapshots };
         let mut listings = Vec::new();
         for host in [&request.host, other] {
             let spec =
                 proto::VolumeJobSpec { operation: operation.to_string(), name: String::new(), ..request.spec.clone() };
-            let listing = Request { host: host.to_owned(), id: JobId::random(), spec };
+            let listing = VolumeJobRequest { host: host.to_owned(), id: JobId::random(), spec };
             let place = Place::Units(host.parse().ok(), String::new());
             let jobs = place.run(vec![listing], Wait::UntilFinished, options, |_| Ok(())).await.unwrap_or_default();
             listings.push(jobs.into_iter().flat_map(|job| job.backups).map(|backup| backup.name).collect::<Vec<_>>());
@@ -138,11 +138,11 @@ impl SourceArgs {
 enum Work<'a> {
     Console,
     /// A login shell, or the console if the host cannot log in.
-    Shell(&'a Session<'a>, &'a [String]),
+    Shell(&'a SshSession<'a>, &'a [String]),
     /// ssh or scp, with its arguments.
-    Program(&'a Session<'a>, &'static str, &'a [String]),
+    Program(&'a SshSession<'a>, &'static str, &'a [String]),
     /// A recursive copy, with the arguments of scp for a guest that has no tar.
-    Download(&'a Session<'a>, &'a Download, &'a [String]),
+    Download(&'a SshSession<'a>, &'a Download, &'a [String]),
 }
 
 impl Work<'_> {
@@ -150,12 +150,12 @@ impl Work<'_> {
         let copy = Some(login);
         match self {
             Self::Console => console_of_copy(&mut client, &login.job).await,
-            Self::Shell(session, arguments) => Session { copy, ..*session }.run(client, "ssh", arguments).await,
+            Self::Shell(session, arguments) => SshSession { copy, ..*session }.run(client, "ssh", arguments).await,
             Self::Program(session, program, arguments) => {
-                Session { copy, ..*session }.run(client, program, arguments).await
+                SshSession { copy, ..*session }.run(client, program, arguments).await
             }
             Self::Download(session, download, arguments) => {
-                let session = Session { copy, ..*session };
+                let session = SshSession { copy, ..*session };
                 let status = download.run(&session, client.clone()).await?;
                 if status != ExitCode::from(NO_TAR) {
                     return Ok(status);
@@ -177,7 +177,7 @@ pub async fn try_copy(args: &TryArgs) -> CliResult {
     if let Some((system, runner)) = trial.system.as_mut().zip(args.runner.as_ref()) {
         system.runner = runner.to_string();
     }
-    let session = Session { socket, user: "root", instance: &instance, port: SSH_PORT, copy: None };
+    let session = SshSession { socket, user: "root", instance: &instance, port: SSH_PORT, copy: None };
     let arguments = [&["-l", "root", "--", &instance].map(str::to_owned), &args.command[..]].concat();
     let work = match (args.console, args.command.is_empty()) {
         (true, _) => Work::Console,
@@ -190,7 +190,7 @@ pub async fn try_copy(args: &TryArgs) -> CliResult {
 /// Copies files out of a copy of the session's instance: with scp and its `arguments`, unless there is a `download`.
 pub async fn copy_files(
     source: &SourceArgs,
-    session: &Session<'_>,
+    session: &SshSession<'_>,
     arguments: &[String],
     download: Option<&Download>,
 ) -> CliResult {
@@ -202,7 +202,7 @@ pub async fn copy_files(
     run(session.socket, request, trial, work).await
 }
 
-async fn run(socket: &Path, request: Request, trial: proto::TrialSpec, work: Work<'_>) -> CliResult {
+async fn run(socket: &Path, request: VolumeJobRequest, trial: proto::TrialSpec, work: Work<'_>) -> CliResult {
     let mut copy = TrialJob::start(socket, request, trial).await?;
     let result = tokio::select! {
         result = work_in(&mut copy, socket, work) => result,

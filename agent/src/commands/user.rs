@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 use super::events::format_time;
 use crate::client::lookup::read_status;
 use crate::client::remote::{HOST_CONFIG, PORT, Remote, hosts_line};
-use crate::client::{Route, connect};
+use crate::client::{GlobalOptions, connect};
 use crate::error::{CliError, CliResult};
 use crate::options::{ReadOptions, WriteOptions};
 use crate::output::table::{Cell, Colour, render};
@@ -115,7 +115,7 @@ async fn add(AddArgs { name, role, vms, ttl, out, config, options }: AddArgs) ->
         .map_err(|_| CliError::Rpc(Status::unavailable("the cluster is still bootstrapping\nhint: try again")))?;
     let UserSecrets { file, password, certificate } =
         UserSecrets::generate(&name, cluster, ttl).map_err(CliError::User)?;
-    let reached = Route::remote_for(options.path()).and_then(Remote::address);
+    let reached = GlobalOptions::remote_for(options.path()).and_then(Remote::address);
     let port = user_port(reached.as_ref(), &config);
     let file = hosts_line::insert(&file, reached.as_ref(), &status.nodes, port);
 

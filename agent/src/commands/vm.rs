@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use batch::{Batch, checked_names, checked_vms};
+use batch::{VmBatch, checked_names, checked_vms};
 use blixard_model::types::VmName;
 use blixard_proto::api as proto;
 use blixard_proto::api::plan_operation_request::Operation;
@@ -392,7 +392,7 @@ async fn set_paused(options: &WriteOptions, names: &[String], execution: Executi
     let paused = execution == Execution::Paused;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let names = checked_names(&mut client, names).await?;
-    let mut batch = Batch::new(if paused { "pause" } else { "resume" }, names.len(), options.output);
+    let mut batch = VmBatch::new(if paused { "pause" } else { "resume" }, names.len(), options.output);
     let set = async |name: &String| {
         for proto::Instance { name: instance, .. } in find(&mut client, name, proto::Freshness::Linearizable).await? {
             let request = proto::SetInstancePausedRequest { instance: instance.clone(), paused };
@@ -448,7 +448,7 @@ async fn remove(options: &WriteOptions, confirm: ConfirmOptions, names: &[VmName
     if confirm.confirm_all(&mut client, &what, &operations, options.output).await?.is_none() {
         return Ok(ExitCode::SUCCESS);
     }
-    let mut batch = Batch::new("remove", names.len(), options.output);
+    let mut batch = VmBatch::new("remove", names.len(), options.output);
     let remove = async |name: &VmName| {
         client.remove_vm(request(name)).await.map_err(CliError::Rpc)?;
         options.output.print_message(&format!("{name} was removed; its instances are being stopped"))

@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 use tonic::body::Body;
 use tower::ServiceExt as _;
 
-use crate::client::{Connection, Route, connection};
+use crate::client::{ApiConnection, GlobalOptions, connection};
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 
@@ -51,7 +51,7 @@ enum Key {
 
 #[derive(Clone)]
 struct ProxyState {
-    agent: Connection,
+    agent: ApiConnection,
     key: Arc<Mutex<Key>>,
     tickets: Tickets,
 }
@@ -61,7 +61,7 @@ pub async fn web(WebArgs { port, options }: &WebArgs) -> CliResult {
     let agent = connection(options.path()).await.map_err(CliError::Connect)?;
     let page = forward(agent.clone(), Request::default()).await;
     if !page.headers().contains_key(header::CONTENT_SECURITY_POLICY) {
-        return Err(CliError::NoWebUi { agent: Route::describe(options.path()) });
+        return Err(CliError::NoWebUi { agent: GlobalOptions::describe(options.path()) });
     }
 
     let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, port.unwrap_or(DEFAULT_PORT))).await {
@@ -126,7 +126,7 @@ async fn authenticate(State(proxy): State<ProxyState>, request: Request) -> Resp
     (Extension(Authenticated), response).into_response()
 }
 
-async fn forward(agent: Connection, request: Request) -> Response {
+async fn forward(agent: ApiConnection, request: Request) -> Response {
     let (mut head, body) = request.into_parts();
     let kept = [header::ACCEPT_ENCODING, header::CONTENT_TYPE].into_iter();
     head.headers = kept.filter_map(|name| Some((name.clone(), head.headers.remove(name)?))).collect();

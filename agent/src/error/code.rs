@@ -4,8 +4,8 @@ use blixard_proto::client::{SocketError, is_transport_error, refusal_code};
 use blixard_proto::compat::is_outdated_agent;
 use tonic::Code;
 
-use super::{BackupError, CliError, NotLocal};
-use crate::client::ConnectError;
+use super::{CliError, ClusterBackupError, NotLocal};
+use crate::client::AgentConnectError;
 use crate::client::remote::RemoteError;
 use crate::commands::fit::FitError;
 
@@ -97,7 +97,7 @@ impl CliError {
             Self::LocalOnly | Self::NotLocal(NotLocal::Elsewhere { .. } | NotLocal::NotLost { .. }) => {
                 ErrorCode::WrongHost
             }
-            Self::Backup(BackupError::Exists { .. }) => ErrorCode::AlreadyExists,
+            Self::Backup(ClusterBackupError::Exists { .. }) => ErrorCode::AlreadyExists,
             Self::Backup(_) => ErrorCode::BackupFailed,
             Self::Adopt(_) | Self::Import(_) | Self::Image { .. } => ErrorCode::ImportFailed,
             Self::Recovery(_) => ErrorCode::RecoveryFailed,
@@ -127,18 +127,18 @@ impl CliError {
     }
 }
 
-fn connect_code(error: &ConnectError) -> ErrorCode {
+fn connect_code(error: &AgentConnectError) -> ErrorCode {
     match error {
-        ConnectError::TwoAgents => ErrorCode::Usage,
-        ConnectError::Local(SocketError::Denied { .. }) => ErrorCode::PermissionDenied,
-        ConnectError::Remote(
+        AgentConnectError::TwoAgents => ErrorCode::Usage,
+        AgentConnectError::Local(SocketError::Denied { .. }) => ErrorCode::PermissionDenied,
+        AgentConnectError::Remote(
             RemoteError::Identity(_) | RemoteError::NoHosts { .. } | RemoteError::InvalidHost { .. },
         ) => ErrorCode::IdentityFailed,
-        ConnectError::Remote(
+        AgentConnectError::Remote(
             RemoteError::OtherCluster { .. } | RemoteError::OtherAuthority { .. } | RemoteError::Untrusted { .. },
         ) => ErrorCode::AgentUntrusted,
-        ConnectError::Local(SocketError::Absent { .. } | SocketError::Transport { .. })
-        | ConnectError::Remote(
+        AgentConnectError::Local(SocketError::Absent { .. } | SocketError::Transport { .. })
+        | AgentConnectError::Remote(
             RemoteError::Unreachable { .. }
             | RemoteError::Handshake { .. }
             | RemoteError::Transport { .. }

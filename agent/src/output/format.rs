@@ -8,14 +8,14 @@ const WIDE: &str = "wide";
 
 /// The layout of text output.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Layout {
+pub enum TextLayout {
     #[default]
     Default,
     /// All columns, and no wrapping.
     Wide,
 }
 
-impl Layout {
+impl TextLayout {
     /// Returns the layout that a command's arguments select.
     pub fn of(matches: &ArgMatches) -> Self {
         let is_wide = matches.try_get_one::<String>(OUTPUT).is_ok_and(|format| format.is_some_and(|name| name == WIDE));

@@ -8,7 +8,7 @@ use blixard_proto::state::RolloutPhase;
 use blixard_sys::amounts::count;
 use blixard_sys::duration::age;
 
-use super::format::Layout;
+use super::format::TextLayout;
 use super::table::{Colour, paint};
 use super::text::{Style, instance_table, node_table};
 use super::volumes::{active_job, standby};
@@ -17,8 +17,8 @@ use super::{migrations, services, survival};
 
 const WIDTH: usize = 80;
 
-pub fn status(reply: &proto::StatusReply, style: Style, layout: Layout) -> String {
-    let width = if layout == Layout::Wide { usize::from(u16::MAX) } else { WIDTH };
+pub fn status(reply: &proto::StatusReply, style: Style, layout: TextLayout) -> String {
+    let width = if layout == TextLayout::Wide { usize::from(u16::MAX) } else { WIDTH };
 
     let cluster = reply.cluster.clone().unwrap_or_default();
     let mut text = summary(&cluster, reply.is_healthy(), style);
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn the_default_layout_fits_80_columns_and_keeps_reasons_and_addresses() {
-        let text = status(&large_reply(), STYLE, Layout::Default);
+        let text = status(&large_reply(), STYLE, TextLayout::Default);
         assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
         assert!(ADDRESSES.iter().all(|address| text.contains(address)), "{text}");
         assert_eq!(text.matches("end\n").count(), 3, "the reason, the problem and its hint: {text}");
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn the_wide_layout_has_every_column_and_wraps_nothing() {
         let reply = large_reply();
-        let text = status(&reply, STYLE, Layout::Wide);
+        let text = status(&reply, STYLE, TextLayout::Wide);
         assert!(text.contains("[2001:db8::1]:7420") && text.contains("DISK FREE") && text.contains("OWNER"), "{text}");
         assert_eq!(text.matches(&reply.instances[0].reason).count(), 3, "{text}");
     }

@@ -133,12 +133,12 @@ fn widths(header: &[&str], rows: &[Vec<Cell>]) -> Vec<usize> {
 }
 
 /// A table whose columns can be removed before it is rendered. Every row has a cell for each column.
-pub struct Table {
+pub struct TextTable {
     pub header: Vec<&'static str>,
     pub rows: Vec<Vec<Cell>>,
 }
 
-impl Table {
+impl TextTable {
     pub fn render(&self, coloured: bool) -> String {
         render(&self.header, &self.rows, coloured)
     }

@@ -7,14 +7,14 @@ use std::sync::OnceLock;
 
 use rustix::termios::tcgetwinsize;
 
-use super::format::Layout;
+use super::format::TextLayout;
 
 pub const UNLIMITED: usize = usize::MAX / 2;
 
-static LAYOUT: OnceLock<Layout> = OnceLock::new();
+static LAYOUT: OnceLock<TextLayout> = OnceLock::new();
 
 /// Enables fitting for this process, unless `layout` is the wide one.
-pub fn install(layout: Layout) {
+pub fn install(layout: TextLayout) {
     LAYOUT.get_or_init(|| layout);
 }
 
@@ -27,7 +27,7 @@ pub fn stderr() -> usize {
 }
 
 fn of(stream: impl AsFd) -> usize {
-    if LAYOUT.get() != Some(&Layout::Default) {
+    if LAYOUT.get() != Some(&TextLayout::Default) {
         return UNLIMITED;
     }
     let requested = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse::<u16>().ok());

@@ -12,8 +12,8 @@ use blixard_daemon::config::Config;
 use blixard_host::account::AccountIds;
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
-use blixard_relay::qemu::Units;
-use blixard_relay::{Relay, STALL_TIMEOUT, Settings};
+use blixard_relay::qemu::UnitHypervisors;
+use blixard_relay::{Relay, RelaySettings, STALL_TIMEOUT};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::CliError;
@@ -31,9 +31,9 @@ pub fn run(path: &Path) -> Result<ExitCode, CliError> {
 
 fn serve(config: &Config, path: &Path) -> io::Result<ExitCode> {
     let volumes = VolumeDir::new(&config.node.data_dir);
-    let relay = Relay::new(Settings {
+    let relay = Relay::new(RelaySettings {
         run_dir: RunDir::new(&config.node.run_dir),
-        hypervisors: Arc::new(Units(volumes.clone())),
+        hypervisors: Arc::new(UnitHypervisors(volumes.clone())),
         volumes,
         owner: AccountIds::lookup(&config.vm_account(), None).map_err(io::Error::other)?,
         listen: config.relay_listen(),

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::pki::{Authority, ExpectedPeer, Issued, NodeIdentity, NodeKey, member_client};
-use blixard_cluster::store::Store;
+use blixard_cluster::store::StateStore;
 use blixard_daemon::enrollment::Enrollment;
-use blixard_model::command::{Command, CommandResponse, Entry, InstancePhase, NewNode, NodeInfo, Reply, VmReport};
+use blixard_model::command::{Command, CommandResponse, InstancePhase, LogEntry, NewNode, NodeInfo, Reply, VmReport};
 use blixard_model::types::{Generation, Hash, Hypervisor, Labels, Level, NodeId, NodeRole, Resources, Timestamp};
 use blixard_proto::api::{Freshness, Instance, StatusRequest};
 use blixard_proto::peer as proto;
@@ -66,7 +66,7 @@ struct Host {
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let setup: Setup = serde_json::from_reader(std::io::stdin()).expect("standard input has the setup");
-    let store = Store::open(&setup.store).expect("the copy is a store").expect("the copy exists");
+    let store = StateStore::open(&setup.store).expect("the copy is a store").expect("the copy exists");
     let stored = store.identity().expect("the copy is readable").expect("the server has joined");
     let identity = Enrollment::decode_unchecked(&stored).expect("the identity is intact").identity;
     let tls = client_config(&identity);
@@ -158,7 +158,7 @@ impl Host {
 impl Servers {
     /// Proposes `command` until it is applied. The commands of this program are idempotent.
     async fn propose(&mut self, command: Command) -> Reply {
-        let entry = Entry { at: Timestamp(0), decided_in: None, request: None, command };
+        let entry = LogEntry { at: Timestamp(0), decided_in: None, request: None, command };
         let request = proto::ForwardRequest { command: entry.encode(), timeout_ms: 5000, supported_level: 0 };
         let outcome = |reply: proto::ForwardReply| match reply.result {
             Some(proto::forward_reply::Result::Outcome(outcome)) => Some(outcome),

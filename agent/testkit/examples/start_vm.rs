@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use blixard_daemon::agent::systemd;
 use blixard_daemon::config::Config;
-use blixard_host::systemd::{Units, call_fence, vm_unit};
-use blixard_model::fence::{FenceReply, FenceRequest, FenceStatus, Stage};
+use blixard_host::systemd::{HostUnits, call_fence, vm_unit};
+use blixard_model::fence::{FenceReply, FenceRequest, FenceStage, FenceStatus};
 use blixard_model::types::{Failover, Generation, LeaseTerms, NodeEpoch};
 use blixard_model::unit::{UnitChange, VmUnit};
 use blixard_sys::boot_time;
@@ -69,7 +69,7 @@ fn active_since(unit: &str) -> Result<Duration, Box<dyn Error>> {
 /// Arms the host's fence with the longest lease.
 async fn arm(run_dir: &Path) -> Result<(), Box<dyn Error>> {
     match call_fence(run_dir, FenceRequest::Status).await? {
-        FenceReply::Status(FenceStatus { stage: Stage::Idle { nonce }, .. }) => {
+        FenceReply::Status(FenceStatus { stage: FenceStage::Idle { nonce }, .. }) => {
             send_to_fence(run_dir, FenceRequest::Arm { nonce, epoch: EPOCH, terms: LeaseTerms::RELAXED }).await
         }
         other => Err(format!("the fence is not waiting to be armed: {other:?}").into()),

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use blixard_host::files::space::Space;
 use blixard_host::nix::NixError;
-use blixard_host::systemd::{AbsentRunners, ClusterRunners, Units, UnitsError};
+use blixard_host::systemd::{AbsentRunners, ClusterRunners, HostUnits, UnitsError};
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_model::command::VolumeDirectory;
 use blixard_model::runner_history::{NextUse, RunnerHistory};
@@ -79,7 +79,7 @@ impl FakeUnits {
     }
 }
 
-impl Units for FakeUnits {
+impl HostUnits for FakeUnits {
     async fn observe(&self) -> Result<Observed, UnitsError> {
         Ok(self.state().observed.clone())
     }

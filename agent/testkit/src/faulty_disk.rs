@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use blixard_cluster::wal::{Disk, DiskFile};
+use blixard_cluster::wal::{DiskFile, WalDirectory};
 
 use crate::random::Random;
 
@@ -163,7 +163,7 @@ fn survivor(content: &Content, random: &mut Random) -> Content {
     Content { live: bytes.clone(), durable: bytes, is_padded: false }
 }
 
-impl Disk for FaultyDisk {
+impl WalDirectory for FaultyDisk {
     type File = FaultyFile;
 
     fn names(&self) -> io::Result<Vec<String>> {

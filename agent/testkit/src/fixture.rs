@@ -1,7 +1,7 @@
 //! The commands that found a cluster and register its hosts, and the entries that carry commands.
 
 use blixard_core::state::State;
-use blixard_model::command::{Command, Entry, NewNode, NodeInfo};
+use blixard_model::command::{Command, LogEntry, NewNode, NodeInfo};
 use blixard_model::types::{ClusterId, Hash, Level, NodeId, NodeRole, StorePath, Term, Timestamp};
 
 /// The authority's key, sealed with the cluster secret whose id it begins with.
@@ -45,8 +45,8 @@ pub fn register(node: NodeId, host: NewNode, info: NodeInfo, boot: Hash) -> Comm
 
 /// Returns the entry that the leader of `term` appends for a command without a client session.
 #[inline]
-pub fn entry(command: Command, term: Term, at: Timestamp) -> Entry {
-    Entry { at, decided_in: command.is_decision().then_some(term), request: None, command }
+pub fn entry(command: Command, term: Term, at: Timestamp) -> LogEntry {
+    LogEntry { at, decided_in: command.is_decision().then_some(term), request: None, command }
 }
 
 /// Returns the state from which a Raft group starts if `commands` precede its log.

@@ -2,13 +2,13 @@
 
 use std::convert::Infallible;
 
-use blixard_core::driver::{LogStore, Position};
+use blixard_core::driver::{LogPosition, LogStore};
 use raft::eraftpb::{Entry, HardState};
 
 /// The entries after `base`, and the hard state.
 #[derive(Clone, Default, Debug)]
 pub struct Image {
-    pub base: Position,
+    pub base: LogPosition,
     pub entries: Vec<Entry>,
     pub hard_state: HardState,
 }
@@ -30,11 +30,11 @@ impl Image {
     pub fn release_before(&mut self, index: u64) {
         let gone = self.entries.iter().take_while(|entry| entry.index < index).count();
         if let Some(last) = self.entries.drain(..gone).next_back() {
-            self.base = Position::of(&last);
+            self.base = LogPosition::of(&last);
         }
     }
 
-    pub fn restart(&mut self, base: Position, hard_state: &HardState) {
+    pub fn restart(&mut self, base: LogPosition, hard_state: &HardState) {
         *self = Self { base, entries: Vec::new(), hard_state: hard_state.clone() };
     }
 
@@ -60,7 +60,7 @@ impl LogStore for Image {
         Ok(())
     }
 
-    fn restart(&mut self, base: Position, hard_state: &HardState) -> Result<(), Infallible> {
+    fn restart(&mut self, base: LogPosition, hard_state: &HardState) -> Result<(), Infallible> {
         Self::restart(self, base, hard_state);
         Ok(())
     }

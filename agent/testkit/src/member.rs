@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::pki::{ExpectedPeer, NodeIdentity, member_client};
-use blixard_cluster::store::Store;
+use blixard_cluster::store::StateStore;
 use blixard_daemon::agent::AgentOptions;
 use blixard_daemon::enrollment::Enrollment;
-use blixard_host::systemd::{Units, UnitsError};
-use blixard_model::command::{Command as Change, CommandResponse, Entry, Request};
+use blixard_host::systemd::{HostUnits, UnitsError};
+use blixard_model::command::{Command as Change, CommandResponse, LogEntry, RequestIdentity};
 use blixard_model::types::Timestamp;
 use blixard_model::unit::{Observed, UnitChange, Usage, VmUnit};
 use blixard_proto::api::StatusReply;
@@ -41,11 +41,11 @@ pub struct Member {
     pub process: Option<Process>,
 }
 
-/// A `Units` implementation that does nothing.
+/// A `HostUnits` implementation that does nothing.
 #[derive(Default)]
 struct NoUnits(watch::Sender<u64>);
 
-impl Units for NoUnits {
+impl HostUnits for NoUnits {
     async fn observe(&self) -> Result<Observed, UnitsError> {
         Ok(Observed::default())
     }
@@ -163,7 +163,7 @@ impl Member {
     }
 
     fn identity(&self) -> NodeIdentity {
-        let store = Store::open(&self.dir.join("data/raft/state.redb")).expect("the store can be opened");
+        let store = StateStore::open(&self.dir.join("data/raft/state.redb")).expect("the store can be opened");
         let kept = store
             .expect("the store exists")
             .identity()
@@ -179,8 +179,8 @@ pub fn credentials(identity: &NodeIdentity) -> Arc<ClientConfig> {
 }
 
 /// Encodes a command for forwarding.
-pub fn encode(request: Request, command: Change) -> Vec<u8> {
-    Entry { at: Timestamp(0), decided_in: None, request: Some(request), command }.encode()
+pub fn encode(request: RequestIdentity, command: Change) -> Vec<u8> {
+    LogEntry { at: Timestamp(0), decided_in: None, request: Some(request), command }.encode()
 }
 
 /// Forwards a command. The inner error means that it was rejected and will never take effect. The outer error means

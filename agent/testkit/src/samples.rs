@@ -1,8 +1,8 @@
 //! Sample log entries of each kind.
 
 use blixard_model::command::{
-    Command, Entry, InstancePhase, ManifestOrigin, NewNode, NodeInfo, Presence, Request, ResealedKey, TaskPhase,
-    TaskReport, TaskSpec, VmReport,
+    Command, InstancePhase, LogEntry, ManifestOrigin, NewNode, NodeInfo, Presence, RequestIdentity, ResealedKey,
+    TaskPhase, TaskReport, TaskSpec, VmReport,
 };
 use blixard_model::manifest::Manifest;
 use blixard_model::runner_history::ChoiceNumber;
@@ -45,7 +45,7 @@ pub fn offer(manifest: Manifest) -> Command {
     }
 }
 
-pub fn entry(command: Command) -> Entry {
+pub fn entry(command: Command) -> LogEntry {
     fixture::entry(command, TERM, Timestamp(1_700_000_000_000))
 }
 
@@ -106,7 +106,7 @@ fn of_two_manifests() -> Vec<Command> {
 }
 
 /// Returns one entry of each kind. The first entries bootstrap a cluster with one registered node and work to run.
-pub fn samples() -> Vec<Entry> {
+pub fn samples() -> Vec<LogEntry> {
     let node = NodeId(1);
     let generation = Generation(1);
     let instance = || "web-0".parse().expect("an instance");
@@ -169,12 +169,12 @@ pub fn samples() -> Vec<Entry> {
         Command::StateHash { node, at: 19, hash: Hash::of(&[7]) },
     ];
     let others = of_members().into_iter().chain(of_failover()).chain(of_two_manifests());
-    let mut samples: Vec<Entry> = commands.into_iter().chain(others).map(entry).collect();
-    let request = Request::new(ClientId(3), 2, 1, 40);
+    let mut samples: Vec<LogEntry> = commands.into_iter().chain(others).map(entry).collect();
+    let request = RequestIdentity::new(ClientId(3), 2, 1, 40);
     let with_request = samples
         .iter()
         .skip(5)
-        .map(|entry| Entry { request: Some(request.clone()), ..entry.clone() })
+        .map(|entry| LogEntry { request: Some(request.clone()), ..entry.clone() })
         .collect::<Vec<_>>();
     samples.extend(with_request);
     samples

@@ -7,10 +7,10 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use blixard_daemon::config::Config;
-use blixard_host::relay::{Comparison, Progress, ReplicationStatus, Request, Response};
+use blixard_host::relay::{Comparison, ControlRequest, ControlResponse, ReplicationProgress, ReplicationStatus};
 use blixard_host::volumes::VolumeDir;
 use blixard_model::command::VolumeDirectory;
-use blixard_model::replication::{CopyReport, CopyState, Order};
+use blixard_model::replication::{CopyReport, CopyState, ReplicationOrder};
 use blixard_model::types::Timestamp;
 use blixard_testkit::agents::{Host, manifest, wait_for};
 use cluster::{ALPHA, BETA, Cluster, GAMMA, assert_says, db, finish};
@@ -19,7 +19,8 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
-const HALF_DONE: Option<Progress> = Some(Progress { remaining_bytes: 4 << 20, total_bytes: 8 << 20 });
+const HALF_DONE: Option<ReplicationProgress> =
+    Some(ReplicationProgress { remaining_bytes: 4 << 20, total_bytes: 8 << 20 });
 
 /// Starts the next volume job that a host's agent requests, as systemd would.
 pub async fn spawn_job(host: &Host) -> Child {
@@ -30,13 +31,13 @@ pub async fn spawn_job(host: &Host) -> Child {
 }
 
 /// Accepts connections to a relay's control socket until one begins with `wanted`.
-async fn accept(listener: &UnixListener, wanted: &Request) -> BufReader<UnixStream> {
+async fn accept(listener: &UnixListener, wanted: &ControlRequest) -> BufReader<UnixStream> {
     wait_for("a request to the relay", async || {
         let accepted = futures_util::FutureExt::now_or_never(listener.accept()).ok_or("no connection")?;
         let mut socket = BufReader::new(accepted.unwrap().0);
         let mut line = String::new();
         socket.read_line(&mut line).await.unwrap();
-        if serde_json::from_str::<Request>(&line).unwrap() == *wanted { Ok(socket) } else { Err(line) }
+        if serde_json::from_str::<ControlRequest>(&line).unwrap() == *wanted { Ok(socket) } else { Err(line) }
     })
     .await
 }
@@ -50,7 +51,7 @@ async fn a_move_shows_its_progress_and_ends_once_the_copy_is_installed() {
 
     let listener = UnixListener::bind(cluster.run_dir(ALPHA).relay_socket()).unwrap();
     let moving = cluster.spawn("vm move db --to beta --bandwidth-mib 5");
-    let mut watcher = accept(&listener, &Request::Watch).await;
+    let mut watcher = accept(&listener, &ControlRequest::Watch).await;
     let order = cluster.primary_order(ALPHA, CopyState::OutOfSync).await;
     assert!(order.bandwidth_mib == NonZeroU32::new(5) && order.may_fail && order.address.is_some(), "{order:?}");
     cluster.set_status(
@@ -79,7 +80,7 @@ async fn a_move_shows_its_progress_and_ends_once_the_copy_is_installed() {
     cluster.report(BETA, sealed, CopyReport::Installed);
     let plan = "the volumes of db-0 (up to 8 MiB) are copied from alpha while it runs; it is then down for a reboot";
     assert_says(&finish(moving).await, 0, &[plan, "db-0 is running on beta"]);
-    cluster.order(ALPHA, |order| matches!(order?, Order::Remove { .. }).then_some(())).await;
+    cluster.order(ALPHA, |order| matches!(order?, ReplicationOrder::Remove { .. }).then_some(())).await;
 
     assert_says(&cluster.run("vm stop db").await, 0, &[]);
     cluster.until("vm ls", "db-0 stopped -").await;
@@ -112,7 +113,9 @@ async fn a_failed_or_cancelled_move_is_an_error_and_an_interrupted_command_leave
     assert_says(&cluster.run("doctor alpha").await, 1, &["the copy of db-0 is failing: no route"]);
 
     let moving = cluster.spawn("vm move db --to beta --bandwidth-mib 1");
-    cluster.order(ALPHA, |order| if let Order::Primary(order) = order? { order.bandwidth_mib } else { None }).await;
+    cluster
+        .order(ALPHA, |order| if let ReplicationOrder::Primary(order) = order? { order.bandwidth_mib } else { None })
+        .await;
     assert_says(&cluster.run("vm move db --cancel").await, 0, &["is cancelled"]);
     assert_says(&finish(moving).await, 1, &["error: the move of db-0 to beta was cancelled"]);
     assert_says(&cluster.run("status").await, 0, &["db-0 running alpha"]);
@@ -170,7 +173,7 @@ async fn the_timeout_of_a_drain_counts_from_the_last_progress_of_a_copy() {
     let mut ticks = tokio::time::interval(TIMEOUT / 40);
     let total_bytes = 8 << 20;
     let report = |remaining_bytes| {
-        let progress = Some(Progress { remaining_bytes, total_bytes });
+        let progress = Some(ReplicationProgress { remaining_bytes, total_bytes });
         cluster.set_status(ALPHA, &ReplicationStatus { progress, ..ReplicationStatus::default() });
     };
     let mut remaining = total_bytes;
@@ -207,14 +210,14 @@ async fn an_in_sync_copy_is_verified_and_takes_over_once_the_primary_is_confirme
         let verifying = cluster.spawn("volume verify db --standby");
         let job = spawn_job(&cluster.hosts[ALPHA]).await;
         let differing_images = (differing_bytes > 0).then(|| "data.img".to_owned()).into_iter().collect();
-        let result = Response::Verified(Comparison {
+        let result = ControlResponse::Verified(Comparison {
             total_bytes: 8 << 20,
             differing_bytes,
             differing_images,
             busy_bytes: 4096,
         });
         let line = serde_json::to_string(&result).unwrap() + "\n";
-        accept(&listener, &Request::Verify(db())).await.write_all(line.as_bytes()).await.unwrap();
+        accept(&listener, &ControlRequest::Verify(db())).await.write_all(line.as_bytes()).await.unwrap();
         assert_says(&finish(verifying).await, code, &[outcome]);
         assert_eq!(finish(job).await.code, code);
     }
@@ -340,7 +343,7 @@ async fn volumes_that_move_on_before_their_host_has_reported_them_are_removed_th
     cluster.until("volume ls", "db-0 beta").await;
     cluster.report(ALPHA, attempt, CopyReport::Installed);
     cluster.until("vm ls", "db-0 running alpha").await;
-    cluster.order(BETA, |order| (order? == Order::Remove { since }).then_some(())).await;
+    cluster.order(BETA, |order| (order? == ReplicationOrder::Remove { since }).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -363,7 +366,9 @@ async fn a_source_that_is_out_of_sync_is_named_if_the_target_is_lost_before_it_i
     assert_says(&cluster.run("vm move db --to beta --no-wait --yes").await, 0, &[]);
     cluster.seal(BETA).await;
     cluster.stop(BETA).await;
-    let order = cluster.order(ALPHA, |order| if let Order::Standby(order) = order? { Some(order) } else { None }).await;
+    let order = cluster
+        .order(ALPHA, |order| if let ReplicationOrder::Standby(order) = order? { Some(order) } else { None })
+        .await;
     cluster.report(ALPHA, order.attempt, CopyReport::Invalidate);
     let lost = cluster.until("status", "effect primary-lost").await;
     assert_says(&lost, 1, &["alpha has the volumes from before the VM left it", "`blixard volume restore-copy`"]);

@@ -6,7 +6,7 @@ mod tasks;
 use std::process::Stdio;
 
 use blixard_host::relay::ReplicationStatus;
-use blixard_model::replication::{CopyState, Order};
+use blixard_model::replication::{CopyState, ReplicationOrder};
 use blixard_model::types::Exit;
 use blixard_proto::api::{self as proto, Problem, StatusReply};
 use blixard_testkit::agents::{Host, manifest, manifest_of};
@@ -152,7 +152,7 @@ async fn ending_the_stuck_move_of_a_drain_or_a_rolling_reboot_leaves_the_cluster
         assert_says(&cluster.run("vm move db --cancel").await, 1, &[choice]);
         follow_hint(&cluster.hosts[GAMMA], "move-stuck", choice).await;
         cluster.hosts[GAMMA].api().wait_until_healthy().await;
-        cluster.order(ALPHA, |order| (!matches!(order, Some(Order::Primary(_)))).then_some(())).await;
+        cluster.order(ALPHA, |order| (!matches!(order, Some(ReplicationOrder::Primary(_)))).then_some(())).await;
     }
 }
 

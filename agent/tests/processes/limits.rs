@@ -1,6 +1,6 @@
 //! The leader checks the limits of commands that its peers forward.
 
-use blixard_model::command::{Command, Request};
+use blixard_model::command::{Command, RequestIdentity};
 use blixard_model::manifest::VmSpec;
 use blixard_model::types::ClientId;
 use blixard_testkit::agents::wait_for;
@@ -18,7 +18,7 @@ async fn the_leader_refuses_an_oversized_command_from_a_peer() {
     let requires = (0..1000).map(|number| (format!("k{number}"), String::new())).collect();
     let spec = VmSpec { requires, ..vm::spec("web") };
     let put = Command::PutVm { name: "web".parse().unwrap(), spec, running: false, must: None };
-    let entry = encode(Request::new(ClientId(1), 1, 1, 1000), put);
+    let entry = encode(RequestIdentity::new(ClientId(1), 1, 1, 1000), put);
     let mut servers = channels.iter().cycle();
     let outcome = wait_for("the leader", async || forward(servers.next().unwrap(), entry.clone()).await).await;
     let refusal = outcome.unwrap_err();

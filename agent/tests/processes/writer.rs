@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use blixard_cluster::pki::NodeIdentity;
 use blixard_core::state::SESSION_WINDOW;
-use blixard_model::command::{Command, CommandResponse, Presence, Reply, Request};
+use blixard_model::command::{Command, CommandResponse, Presence, Reply, RequestIdentity};
 use blixard_model::types::ClientId;
 use blixard_proto::api::StatusReply;
 use blixard_testkit::channel::connect;
@@ -55,7 +55,7 @@ struct Writer {
     sockets: Vec<PathBuf>,
     /// Index of the server to try first.
     server: usize,
-    request: Request,
+    request: RequestIdentity,
     /// Log index of the client's last write.
     last_index: u64,
     /// Sequence numbers of the writes that created the client's existing VMs, oldest first.
@@ -77,7 +77,7 @@ impl Writers {
                 channels: members.iter().map(|member| connect(member.address, tls.clone())).collect(),
                 sockets: members.iter().map(|member| member.dir.join("run/api.sock")).collect(),
                 server: 0,
-                request: Request::new(client, 0, 1, SESSION_WINDOW),
+                request: RequestIdentity::new(client, 0, 1, SESSION_WINDOW),
                 last_index: 0,
                 vms: VecDeque::new(),
                 shared: shared.clone(),

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use blixard_daemon::volume_jobs::JobId;
 use blixard_host::backup::error::OperationError;
 use blixard_host::import::ImportError;
-use blixard_host::volumes::progress::Progress;
+use blixard_host::volumes::progress::VolumeProgress;
 use blixard_model::types::{ClusterId, InstanceId, NodeName};
 use blixard_proto::api::{self as proto, Freshness};
-use blixard_proto::client::{Client, Connection, Interceptor, connect_local, new_client};
+use blixard_proto::client::{ApiConnection, Client, Interceptor, connect_local, new_client};
 use blixard_proto::problem::Subject;
 use blixard_proto::state::VolumeState;
 use tokio::runtime::Handle;
@@ -34,7 +34,7 @@ pub struct AgentSocket {
 }
 
 /// A blocking client, for a thread outside the runtime.
-pub struct Cluster {
+pub struct BlockingClient {
     socket: AgentSocket,
     runtime: Handle,
 }
@@ -73,7 +73,7 @@ impl Overview {
     }
 }
 
-impl Cluster {
+impl BlockingClient {
     pub fn new(socket: &AgentSocket) -> Self {
         Self { socket: socket.clone(), runtime: Handle::current() }
     }
@@ -81,7 +81,7 @@ impl Cluster {
     fn call<T>(&self, request: impl AsyncFnOnce(&mut Client) -> Result<Response<T>, Status>) -> Result<T, CallError> {
         self.runtime.block_on(async {
             let channel = connect_local(&self.socket.path).await.map_err(CallError::Connect)?;
-            let mut client = new_client(Connection::new(channel, self.socket.interceptor));
+            let mut client = new_client(ApiConnection::new(channel, self.socket.interceptor));
             request(&mut client).await.map(Response::into_inner).map_err(CallError::Rpc)
         })
     }
@@ -195,7 +195,11 @@ impl Cluster {
     }
 
     /// Waits until another job has finished, unless this one is cancelled.
-    pub fn wait_for_job(&self, mut job: proto::VolumeJob, progress: &Progress) -> Result<proto::VolumeJob, JobError> {
+    pub fn wait_for_job(
+        &self,
+        mut job: proto::VolumeJob,
+        progress: &VolumeProgress,
+    ) -> Result<proto::VolumeJob, JobError> {
         while !job.is_finished() {
             progress.check().map_err(OperationError::from)?;
             thread::sleep(POLL_INTERVAL);

@@ -16,7 +16,7 @@ use blixard_proto::client::{self, SocketError};
 
 /// Why a job has not begun.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum JobStartError {
     #[error(transparent)]
     Record(#[from] RecordError),
     #[error("{0:?} is not the name of an instance")]
@@ -216,7 +216,7 @@ pub enum JobError {
     #[error("{0}")]
     Aborted(String),
     #[error(transparent)]
-    Copy(#[from] CopyError),
+    Copy(#[from] TestCopyError),
     #[error(transparent)]
     Account(#[from] AccountError),
     #[error(transparent)]
@@ -233,7 +233,7 @@ pub enum JobError {
 
 /// Why a test copy has not started, has ended, or has not passed its test.
 #[derive(Debug, thiserror::Error)]
-pub enum CopyError {
+pub enum TestCopyError {
     #[error("it cannot be isolated")]
     NotIsolated(#[from] Obstacle),
     #[error("it has no readiness check\nhint: set its `ready`, or import the guest module and give it a tap")]
@@ -289,7 +289,8 @@ impl JobError {
     pub(crate) const fn is_damaged_backup(&self) -> bool {
         matches!(
             self,
-            Self::Operation(OperationError::Damaged { .. }) | Self::Copy(CopyError::Lost(ViewLost::Unreadable { .. }))
+            Self::Operation(OperationError::Damaged { .. })
+                | Self::Copy(TestCopyError::Lost(ViewLost::Unreadable { .. }))
         )
     }
 
@@ -297,7 +298,7 @@ impl JobError {
     pub(crate) const fn lacks_volume(&self) -> bool {
         matches!(
             self,
-            Self::Copy(CopyError::Renamed { .. })
+            Self::Copy(TestCopyError::Renamed { .. })
                 | Self::Operation(OperationError::Volumes(VolumesError::Missing { .. }))
         )
     }

@@ -25,15 +25,15 @@ use blixard_host::backup::operation::Operation;
 use blixard_host::hypervisor::holds::backup::BackupHold;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::lock::VolumeLock;
-use blixard_host::volumes::progress::{Progress, Step};
+use blixard_host::volumes::progress::{VolumeProgress, VolumeStep};
 use blixard_host::volumes::{VolumeDir, VolumesError};
 use blixard_model::types::{InstanceId, NodeName, Timestamp};
 use blixard_proto::api as proto;
 use blixard_proto::state::{VolumeOperation, VolumeState};
 use blixard_sys::{error_chain, wall_clock};
 
-use crate::cluster::{AgentSocket, Cluster};
-use crate::error::{JobError, StartError};
+use crate::cluster::{AgentSocket, BlockingClient};
+use crate::error::{JobError, JobStartError};
 use crate::recorder::Recorder;
 use crate::{LocalOptions, invalidate_copy};
 pub use operations::is_configured;
@@ -47,15 +47,15 @@ const PREEMPTION_WAIT: Duration = Duration::from_secs(120);
 
 /// The result of a job that succeeded, or of a verification that found damage.
 #[derive(Debug, Default)]
-pub struct Outcome {
+pub struct JobOutcome {
     pub(crate) message: String,
     pub(crate) warnings: Vec<String>,
     pub(crate) backups: Vec<proto::VolumeBackup>,
 }
 
-pub struct Job {
+pub struct VolumeJobRun {
     config: Config,
-    cluster: Cluster,
+    cluster: BlockingClient,
     volumes: VolumeDir,
     run_dir: RunDir,
     spec: proto::VolumeJobSpec,
@@ -64,27 +64,27 @@ pub struct Job {
     instance: InstanceId,
     /// The instance whose backups and snapshots the job uses. It differs from `instance` only with `--as`.
     source: InstanceId,
-    progress: Arc<Progress>,
+    progress: Arc<VolumeProgress>,
     recorder: Arc<Recorder>,
     hold: Mutex<Option<BackupHold>>,
 }
 
-impl Job {
+impl VolumeJobRun {
     pub fn new(
         config: &Config,
         socket: &AgentSocket,
         recorder: &Arc<Recorder>,
         local: LocalOptions,
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, JobStartError> {
         let spec = recorder.record().job.spec.clone().unwrap_or_default();
         let name = spec.recipient();
         Ok(Self {
-            cluster: Cluster::new(socket),
+            cluster: BlockingClient::new(socket),
             volumes: VolumeDir::new(&config.node.data_dir),
             run_dir: RunDir::new(&config.node.run_dir),
             config: config.clone(),
-            instance: name.parse().map_err(|_| StartError::InvalidInstance(name))?,
-            source: spec.instance.parse().map_err(|_| StartError::InvalidInstance(spec.instance.clone()))?,
+            instance: name.parse().map_err(|_| JobStartError::InvalidInstance(name))?,
+            source: spec.instance.parse().map_err(|_| JobStartError::InvalidInstance(spec.instance.clone()))?,
             spec,
             local,
             progress: Arc::clone(&recorder.progress),
@@ -93,7 +93,7 @@ impl Job {
         })
     }
 
-    pub fn run(&self) -> Result<Outcome, JobError> {
+    pub fn run(&self) -> Result<JobOutcome, JobError> {
         self.announcing_damage(|| self.perform())
     }
 
@@ -146,7 +146,7 @@ impl Job {
     }
 
     /// Undoes what a killed job has done, or completes it if it had asked the cluster for a restart.
-    pub fn recover(&self) -> Result<Outcome, JobError> {
+    pub fn recover(&self) -> Result<JobOutcome, JobError> {
         if self.spec.operation().is_some_and(VolumeOperation::is_trial) {
             return self.recover_trial();
         }
@@ -155,7 +155,7 @@ impl Job {
         }
 
         let _lock = self.wait_for_lock(Duration::MAX)?;
-        if self.progress.report().step == Step::Restarting {
+        if self.progress.report().step == VolumeStep::Restarting {
             return self.resume_restart();
         }
 
@@ -180,7 +180,7 @@ impl Job {
     }
 
     /// Releases a copy that a killed job has restored, and returns the error that says how far the job has come.
-    fn conclude_killed(&self) -> Result<Outcome, JobError> {
+    fn conclude_killed(&self) -> Result<JobOutcome, JobError> {
         self.release_restored_copy()?;
         if self.volumes.has_taken_effect(&self.instance, self.recorder.record().staged_id) {
             return Err(JobError::KilledAfterReplacement(self.instance.clone()));
@@ -189,7 +189,7 @@ impl Job {
     }
 }
 
-impl GuestControl for Job {
+impl GuestControl for VolumeJobRun {
     fn state(&self) -> RunState {
         RunState::of(&self.run_dir, &self.instance)
     }

@@ -19,11 +19,11 @@ use blixard_host::run_dir::RunDir;
 use blixard_model::types::InstanceId;
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
-use cluster::Cluster;
+use cluster::BlockingClient;
 pub use cluster::{AgentSocket, obstacle_to_new_volumes};
-pub use error::{DivergeError, JobError, RecordError, StartError};
-use job::{Job, RepositoryJob};
-pub use job::{Outcome, is_configured};
+pub use error::{DivergeError, JobError, JobStartError, RecordError};
+pub use job::{JobOutcome, is_configured};
+use job::{RepositoryJob, VolumeJobRun};
 pub use recorder::{Recorder, progress_of};
 
 /// The parts of a request that only a local command can give.
@@ -40,7 +40,7 @@ pub struct LocalOptions {
 pub struct PreparedJob {
     pub recorder: Arc<Recorder>,
     /// Blocks, so it must run on another thread. Its result goes to [`Recorder::finish`].
-    pub work: Box<dyn FnOnce() -> Result<Outcome, JobError> + Send>,
+    pub work: Box<dyn FnOnce() -> Result<JobOutcome, JobError> + Send>,
 }
 
 impl PreparedJob {
@@ -53,13 +53,13 @@ impl PreparedJob {
         socket: &AgentSocket,
         spec: proto::VolumeJobSpec,
         local: LocalOptions,
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, JobStartError> {
         let id = JobId::random();
         let jobs = JobDir::new(&RunDir::new(&config.node.run_dir));
         let lock = jobs.lock(&id).map_err(RecordError)?;
         let record = JobRecord::new(config.name().as_str(), &id, spec, JobState::Running);
         let recorder = Recorder::new(jobs, id, lock, record)?;
-        let job = Job::new(config, socket, &recorder, local)?;
+        let job = VolumeJobRun::new(config, socket, &recorder, local)?;
         Ok(Self { recorder, work: Box::new(move || job.run()) })
     }
 
@@ -73,7 +73,7 @@ impl PreparedJob {
         socket: &AgentSocket,
         id: JobId,
         on_start: impl FnOnce(),
-    ) -> Result<Option<Self>, StartError> {
+    ) -> Result<Option<Self>, JobStartError> {
         let jobs = JobDir::new(&RunDir::new(&config.node.run_dir));
         let lock = jobs.lock(&id).map_err(RecordError)?;
         on_start();
@@ -88,7 +88,7 @@ impl PreparedJob {
             return Ok(Some(Self::of_repository(config, socket, recorder, spec, was_killed)));
         }
 
-        let job = Job::new(config, socket, &recorder, LocalOptions::default())?;
+        let job = VolumeJobRun::new(config, socket, &recorder, LocalOptions::default())?;
         let work = move || if was_killed { job.recover() } else { job.run() };
         Ok(Some(Self { recorder, work: Box::new(work) }))
     }
@@ -102,7 +102,7 @@ impl PreparedJob {
         was_killed: bool,
     ) -> Self {
         let config = config.clone();
-        let cluster = Cluster::new(socket);
+        let cluster = BlockingClient::new(socket);
         let progress = Arc::clone(&recorder.progress);
         let work = move || {
             let job = RepositoryJob { config: &config, cluster: &cluster, progress: &progress };

@@ -3,16 +3,16 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use blixard_daemon::volume_jobs::{JobDir, JobId, JobLock, JobRecord, StopRequest};
-use blixard_host::volumes::progress::{Progress, ProgressReport, Step};
+use blixard_host::volumes::progress::{ProgressReport, VolumeProgress, VolumeStep};
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_sys::{ErrorText, boot_time};
 
 use crate::error::{JobError, RecordError};
-use crate::job::Outcome;
+use crate::job::JobOutcome;
 
 pub struct Recorder {
-    pub progress: Arc<Progress>,
+    pub progress: Arc<VolumeProgress>,
     jobs: JobDir,
     id: JobId,
     lock: JobLock,
@@ -22,9 +22,9 @@ pub struct Recorder {
 impl Recorder {
     pub(crate) fn new(jobs: JobDir, id: JobId, lock: JobLock, record: JobRecord) -> Result<Arc<Self>, RecordError> {
         lock.write(&record).map_err(RecordError)?;
-        let progress = Arc::<Progress>::default();
-        if record.job.progress.as_ref().is_some_and(|progress| progress.step == Step::Restarting.as_str()) {
-            progress.begin(Step::Restarting, 0);
+        let progress = Arc::<VolumeProgress>::default();
+        if record.job.progress.as_ref().is_some_and(|progress| progress.step == VolumeStep::Restarting.as_str()) {
+            progress.begin(VolumeStep::Restarting, 0);
         }
         Ok(Arc::new(Self { progress, jobs, id, lock, record: Mutex::new(record) }))
     }
@@ -49,7 +49,7 @@ impl Recorder {
     ///
     /// # Errors
     /// The record cannot be written.
-    pub fn finish(&self, result: Result<Outcome, JobError>) -> Result<proto::VolumeJob, RecordError> {
+    pub fn finish(&self, result: Result<JobOutcome, JobError>) -> Result<proto::VolumeJob, RecordError> {
         let result = explain_cancellation(result, self.stop_request());
         let mut record = self.record();
         record_result(&mut record, result);
@@ -73,10 +73,13 @@ impl Recorder {
 }
 
 /// Replaces the error of a job that has stopped on `request` with the result that the request gives it.
-fn explain_cancellation(result: Result<Outcome, JobError>, request: Option<StopRequest>) -> Result<Outcome, JobError> {
+fn explain_cancellation(
+    result: Result<JobOutcome, JobError>,
+    request: Option<StopRequest>,
+) -> Result<JobOutcome, JobError> {
     match (result, request) {
         (Err(error), Some(StopRequest::Done)) if error.is_cancellation() => {
-            Ok(Outcome { message: "the copy was deleted".to_owned(), ..Outcome::default() })
+            Ok(JobOutcome { message: "the copy was deleted".to_owned(), ..JobOutcome::default() })
         }
         (Err(error), Some(StopRequest::Abort(reason))) if error.is_cancellation() => Err(JobError::Aborted(reason)),
         (result, _) => result,
@@ -84,12 +87,12 @@ fn explain_cancellation(result: Result<Outcome, JobError>, request: Option<StopR
 }
 
 /// Gives a job the final state and message for `result`.
-fn record_result(record: &mut JobRecord, result: Result<Outcome, JobError>) {
+fn record_result(record: &mut JobRecord, result: Result<JobOutcome, JobError>) {
     if let Err(JobError::HandedOver { job, .. }) = &result {
         record.job.successor = Some(job.clone());
     }
     match result {
-        Ok(Outcome { message, warnings, backups }) => {
+        Ok(JobOutcome { message, warnings, backups }) => {
             let is_damaged = backups.iter().any(|backup| !backup.damage.is_empty()) && !record.job.is_listing();
             record.job.state = if is_damaged { JobState::Failed } else { JobState::Succeeded }.to_string();
             record.job = proto::VolumeJob { progress: None, message, warnings, backups, ..record.job.clone() };

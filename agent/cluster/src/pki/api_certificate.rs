@@ -10,7 +10,7 @@ use rcgen::{CertificateParams, SanType};
 use x509_parser::extensions::GeneralName;
 
 use super::user_port::API_NAME;
-use super::{Clock, IdentityError, Issued, NodeIdentity};
+use super::{CertificateClock, IdentityError, Issued, NodeIdentity};
 
 /// Returns whether a name in a certificate request is [`API_NAME`].
 pub(super) fn is_api_name(name: &SanType) -> bool {
@@ -31,7 +31,7 @@ impl NodeIdentity {
     ///
     /// # Errors
     /// `NoApiName`, or as [`Self::reissued`]: the certificate must be valid now and issued by the node's current CA.
-    pub fn for_api(&self, certificate: Vec<u8>, clock: Clock) -> Result<Self, IdentityError> {
+    pub fn for_api(&self, certificate: Vec<u8>, clock: CertificateClock) -> Result<Self, IdentityError> {
         if !has_api_name(&certificate) {
             return Err(IdentityError::NoApiName);
         }
@@ -72,13 +72,16 @@ mod tests {
         let issue = |request: &[u8]| authority.issue(request, identity.epoch, identity.node).unwrap();
         let api = issue(&identity.api_request().unwrap());
         assert_eq!(names(&api), ["URI", "DNS"]);
-        identity.for_api(api, Clock::default()).unwrap();
+        identity.for_api(api, CertificateClock::default()).unwrap();
 
         let other = CertificateParams::new(["example.org".to_owned()]).unwrap();
         let other = other.serialize_request(&identity.key().unwrap().0).unwrap();
         for request in [identity.request().unwrap(), other.der().to_vec()] {
             assert_eq!(names(&issue(&request)), ["URI"], "released agents reject any further name");
-            assert!(matches!(identity.for_api(issue(&request), Clock::default()), Err(IdentityError::NoApiName)));
+            assert!(matches!(
+                identity.for_api(issue(&request), CertificateClock::default()),
+                Err(IdentityError::NoApiName)
+            ));
         }
     }
 }

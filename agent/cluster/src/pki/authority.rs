@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use blixard_core::state::Cluster;
+use blixard_core::state::ClusterRecord;
 use blixard_model::format::DecodeError;
 use blixard_model::types::{ClusterEpoch, ClusterId, Hash, NodeId, TrustAnchor};
 use rcgen::{
@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use super::api_certificate::is_api_name;
 use super::{
-    Clock, ClusterSecret, IdentityError, Issued, NodeIdentity, NodeKey, SecretError, Secrets, generate_key, random, tls,
+    CertificateClock, ClusterSecret, IdentityError, Issued, NodeIdentity, NodeKey, SecretError, Secrets, generate_key,
+    random, tls,
 };
 
 /// Lifetime of a node certificate. It is renewed after two thirds of this time.
@@ -80,7 +81,7 @@ pub struct Authority {
     cluster: ClusterId,
     certificate: Vec<u8>,
     issuer: Issuer<'static, KeyPair>,
-    clock: Clock,
+    clock: CertificateClock,
 }
 
 impl fmt::Debug for Authority {
@@ -97,11 +98,11 @@ impl Authority {
     pub fn create(cluster: ClusterId) -> Result<Self, AuthorityError> {
         let failed = |source| AuthorityError::Create { cluster, source };
         let key = generate_key().map_err(failed)?;
-        let mut params = params(&format!("Blixard cluster {cluster}"), Clock::default(), AUTHORITY_VALIDITY);
+        let mut params = params(&format!("Blixard cluster {cluster}"), CertificateClock::default(), AUTHORITY_VALIDITY);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key).map_err(failed)?.der().to_vec();
-        Ok(Self { cluster, certificate, issuer: Issuer::new(params, key), clock: Clock::default() })
+        Ok(Self { cluster, certificate, issuer: Issuer::new(params, key), clock: CertificateClock::default() })
     }
 
     /// Loads a CA from a certificate and key (PEM) supplied by the operator.
@@ -109,7 +110,7 @@ impl Authority {
     /// # Errors
     /// The reason why they are unusable as the cluster's CA.
     pub fn from_pem(cluster: ClusterId, certificate: &str, key: &str) -> Result<Self, AuthorityError> {
-        let clock = Clock::default();
+        let clock = CertificateClock::default();
         let certificate = CertificateDer::from_pem_slice(certificate.as_bytes())
             .map_err(|_| AuthorityError::ReadImportedCertificate)?;
         let (_, until) = tls::validity(&certificate).map_err(|_| AuthorityError::ReadImportedCertificate)?;
@@ -134,7 +135,7 @@ impl Authority {
 
     /// Returns this CA with `clock` in place of the system clock.
     #[must_use]
-    pub fn with_clock(self, clock: Clock) -> Self {
+    pub fn with_clock(self, clock: CertificateClock) -> Self {
         Self { clock, ..self }
     }
 
@@ -227,7 +228,7 @@ impl Authority {
         let key = KeyPair::try_from(key).map_err(AuthorityError::ReadKey)?;
         let issuer = Issuer::from_ca_cert_der(&CertificateDer::from(certificate.as_slice()), key)
             .map_err(AuthorityError::ReadKey)?;
-        Ok(Self { cluster, certificate, issuer, clock: Clock::default() })
+        Ok(Self { cluster, certificate, issuer, clock: CertificateClock::default() })
     }
 
     /// Re-encrypts the output of [`Self::seal`] from the secret `from` to the secret `to`.
@@ -241,13 +242,13 @@ impl Authority {
 
 /// Returns the cluster id and CA key hash by which a joining host authenticates the cluster, or `None` if the CA
 /// certificate cannot be parsed.
-pub fn anchor_of(cluster: &Cluster) -> Option<TrustAnchor> {
+pub fn anchor_of(cluster: &ClusterRecord) -> Option<TrustAnchor> {
     let authority = tls::key_of(&cluster.ca_certificate).ok()?;
     Some(TrustAnchor { cluster: cluster.id, authority })
 }
 
 /// Returns the parameters common to all Blixard certificates.
-pub(super) fn params(name: &str, clock: Clock, validity: Duration) -> CertificateParams {
+pub(super) fn params(name: &str, clock: CertificateClock, validity: Duration) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -338,7 +339,7 @@ mod tests {
     /// Returns a CA certificate as an external tool would create it, and its key. `change` adjusts the parameters.
     fn external_ca(change: impl FnOnce(&mut CertificateParams)) -> (String, KeyPair) {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
-        let mut params = params("Example Corp", Clock::default(), AUTHORITY_VALIDITY);
+        let mut params = params("Example Corp", CertificateClock::default(), AUTHORITY_VALIDITY);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         change(&mut params);
         (params.self_signed(&key).unwrap().pem(), key)

@@ -7,11 +7,11 @@ use rustls::time_provider::TimeProvider;
 
 /// The system clock, with an offset for tests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Clock {
+pub struct CertificateClock {
     pub ahead: Duration,
 }
 
-impl Clock {
+impl CertificateClock {
     pub fn now(self) -> SystemTime {
         SystemTime::now() + self.ahead
     }
@@ -22,7 +22,7 @@ impl Clock {
     }
 }
 
-impl TimeProvider for Clock {
+impl TimeProvider for CertificateClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(self.unix()))
     }

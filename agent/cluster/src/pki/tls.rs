@@ -14,7 +14,7 @@ use x509_parser::extensions::{GeneralName, KeyUsage};
 
 use super::user_port::API_NAME;
 use super::verify::{ClientVerifier, ServerVerifier, check_chain};
-use super::{Clock, NodeIdentity, authority, generate_key};
+use super::{CertificateClock, NodeIdentity, authority, generate_key};
 
 /// An error while building a TLS configuration.
 #[derive(Debug, thiserror::Error)]
@@ -80,7 +80,7 @@ pub struct ServerTls {
 impl ServerTls {
     /// Returns this configuration with `clock` in place of the system clock.
     #[must_use]
-    pub fn with_clock(self, clock: Clock) -> Self {
+    pub fn with_clock(self, clock: CertificateClock) -> Self {
         let mut config = (*self.config).clone();
         config.time_provider = Arc::new(clock);
         Self { config: Arc::new(config), ..self }
@@ -160,7 +160,7 @@ fn anonymous_client(verifier: ServerVerifier) -> ClientConfig {
 /// `Temporary`.
 pub fn self_signed_server() -> Result<ServerTls, TlsError> {
     let key = generate_key().map_err(TlsError::Temporary)?;
-    let certificate = authority::params("Blixard node", Clock::default(), authority::VALIDITY)
+    let certificate = authority::params("Blixard node", CertificateClock::default(), authority::VALIDITY)
         .self_signed(&key)
         .map_err(TlsError::Temporary)?;
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
@@ -242,7 +242,7 @@ pub(super) fn may_issue(certificate: &[u8]) -> bool {
 }
 
 /// Checks that the identity's first CA issued its certificate, for this node and epoch.
-pub(super) fn check_own(identity: &NodeIdentity, clock: Clock) -> Result<(), PeerError> {
+pub(super) fn check_own(identity: &NodeIdentity, clock: CertificateClock) -> Result<(), PeerError> {
     let NodeIdentity { cluster, epoch, node, ref issued, .. } = *identity;
     let roots = roots(issued.authorities.iter().take(1)).map_err(|_| PeerError::Read)?;
     let verifier = ServerVerifier::Member { roots, cluster, epoch, expected: ExpectedPeer::Node(node) };
@@ -379,13 +379,13 @@ mod tests {
 
     #[test]
     fn a_certificate_needs_renewal_after_60_days_and_both_sides_refuse_it_after_90() {
-        let day = |days: u64| Clock { ahead: Duration::from_secs(days * 24 * 3600) };
+        let day = |days: u64| CertificateClock { ahead: Duration::from_secs(days * 24 * 3600) };
         let authority = Authority::create(generate_cluster_id()).unwrap();
         let one = authority.identify(NodeId(1)).unwrap();
         let two = authority.identify(NodeId(2)).unwrap();
         let request = one.request().unwrap();
         assert!(!one.needs_renewal(day(0)) && !one.needs_renewal(day(58)) && one.needs_renewal(day(61)));
-        let meet = |client: &NodeIdentity, server: &NodeIdentity, clock: Clock| {
+        let meet = |client: &NodeIdentity, server: &NodeIdentity, clock: CertificateClock| {
             let mut config = member_client(client, ExpectedPeer::AnyMember).unwrap();
             config.time_provider = Arc::new(clock);
             let met = handshake(config, member_server(server).unwrap().with_clock(clock));

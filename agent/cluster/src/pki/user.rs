@@ -17,7 +17,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::verify::ServerVerifier;
-use super::{Clock, authority, generate_key, random, tls};
+use super::{CertificateClock, authority, generate_key, random, tls};
 
 /// Prefix of the line in the identity file that names the cluster and its CA.
 const CLUSTER: &str = "Cluster:";
@@ -48,7 +48,7 @@ impl UserSecrets {
     /// `Make`.
     pub fn generate(name: &UserName, cluster: TrustAnchor, validity: Duration) -> Result<Self, UserError> {
         let key = generate_key().map_err(UserError::Make)?;
-        let mut params = authority::params(&format!("Blixard user {name}"), Clock::default(), validity);
+        let mut params = authority::params(&format!("Blixard user {name}"), CertificateClock::default(), validity);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.self_signed(&key).map_err(UserError::Make)?;
         let password = generate_password();

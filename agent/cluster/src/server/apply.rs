@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, RwLockWriteGuard};
 
 use blixard_core::driver::{
-    Checkpoint, Committed, Content, Durable, LostLog, Membership, MembershipChange, Message, Position, ProposalOutcome,
-    ProposeError,
+    Checkpoint, Committed, Durable, EntryContent, LogPosition, LostLog, Membership, MembershipChange, Message,
+    ProposalOutcome, RefusedProposal,
 };
-use blixard_core::state::{Divergence, Outcome, RowChange, RowError, State, Table};
+use blixard_core::state::{ApplyOutcome, Divergence, RowChange, RowError, State, StateTable};
 use blixard_model::NEWER_AGENT_HINT;
 use blixard_model::command::{CommandResponse, Reply};
 use blixard_model::format::Unreadable;
@@ -74,19 +74,19 @@ pub(super) struct BatchEffects {
     /// Nodes whose placements changed.
     nodes: BTreeSet<NodeId>,
     /// Position of the last entry.
-    last: Option<Position>,
+    last: Option<LogPosition>,
     decided: Vec<SettledProposal>,
 }
 
 impl BatchEffects {
     fn add_rows(&mut self, rows: Vec<RowChange>) {
-        self.members |= rows.iter().any(|change| change.table == Table::Nodes);
+        self.members |= rows.iter().any(|change| change.table == StateTable::Nodes);
         self.anything |= !rows.is_empty();
         self.rows.extend(rows);
     }
 
     /// Records the changes of one command, as seen by node `own`, and returns the command's response.
-    pub(super) fn add_outcome(&mut self, outcome: Outcome, own: NodeId) -> CommandResponse {
+    pub(super) fn add_outcome(&mut self, outcome: ApplyOutcome, own: NodeId) -> CommandResponse {
         self.add_rows(outcome.changes);
         self.assignment |= outcome.nodes.contains(&own);
         self.nodes.extend(outcome.nodes);
@@ -258,16 +258,16 @@ impl Server {
         let done = CommandResponse { index, reply: Reply::Done };
 
         let answer = match &entry.content {
-            Content::Empty => done,
-            Content::Command(bytes) => {
+            EntryContent::Empty => done,
+            EntryContent::Command(bytes) => {
                 let Some(command) = background_apply::decode_if_cheap(&view.state, entry.position, bytes)? else {
                     return Ok(Some(entry));
                 };
 
                 let outcome = background_apply::apply_entry(&mut view.state, entry.position, &command);
                 let touches = |table| outcome.changes.iter().any(|change| change.table == table);
-                let is_checked = touches(Table::Check);
-                let needs_validation = is_checked || touches(Table::Cluster) || touches(Table::WorkerStatus);
+                let is_checked = touches(StateTable::Check);
+                let needs_validation = is_checked || touches(StateTable::Cluster) || touches(StateTable::WorkerStatus);
                 let answer = changed.add_outcome(outcome, self.node_id);
 
                 if needs_validation {
@@ -279,7 +279,7 @@ impl Server {
                 }
                 answer
             }
-            Content::Membership { change, .. } => match self.driver.apply_membership(index, *change) {
+            EntryContent::Membership { change, .. } => match self.driver.apply_membership(index, *change) {
                 Ok(_) => {
                     tracing::info!(index, change = %change, "server membership changed");
                     changed.servers = Some(index);
@@ -379,14 +379,14 @@ impl Server {
             && self.wal_writer.is_idle()
     }
 
-    pub(super) fn set_applied(&mut self, position: Position) {
+    pub(super) fn set_applied(&mut self, position: LogPosition) {
         self.applied = position.index;
         self.applied_term = Term(position.term);
         self.handle.applied.store(position.index, Ordering::Relaxed);
     }
 
-    fn position(&self) -> Position {
-        Position { index: self.applied, term: self.applied_term.0 }
+    fn position(&self) -> LogPosition {
+        LogPosition { index: self.applied, term: self.applied_term.0 }
     }
 
     fn request_read_index(&mut self) {
@@ -395,9 +395,9 @@ impl Server {
 }
 
 impl AttemptError {
-    pub(super) fn of(error: &ProposeError) -> Self {
+    pub(super) fn of(error: &RefusedProposal) -> Self {
         match error {
-            ProposeError::NotLeader { leader } => Self::NotLeader(*leader),
+            RefusedProposal::NotLeader { leader } => Self::NotLeader(*leader),
             _ => Self::Lost,
         }
     }

@@ -7,15 +7,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::driver::{Committed, Content, Position};
-use blixard_core::state::{Outcome, State};
-use blixard_model::command::{CommandResponse, Entry};
+use blixard_core::driver::{Committed, EntryContent, LogPosition};
+use blixard_core::state::{ApplyOutcome, State};
+use blixard_model::command::{CommandResponse, LogEntry};
 use blixard_model::limits::BACKGROUND_APPLY_BYTES;
 use blixard_model::types::Term;
 use tokio::sync::oneshot;
 
 use super::apply::BatchEffects;
-use super::disk::{Rows, by_key};
+use super::disk::{ChangedRows, by_key};
 use super::snapshot::drop_in_background;
 use super::{Handle, Input, NodeError, ProposeError, RaftStatus, Server};
 
@@ -69,12 +69,16 @@ pub(crate) struct BackgroundApplied {
 struct AppliedCopy {
     state: State,
     changed: BatchEffects,
-    rows: Rows,
+    rows: ChangedRows,
     answer: CommandResponse,
 }
 
 /// Decodes the entry, or returns `None` if it is too expensive to apply on the event loop.
-pub(super) fn decode_if_cheap(state: &State, position: Position, bytes: &[u8]) -> Result<Option<Entry>, NodeError> {
+pub(super) fn decode_if_cheap(
+    state: &State,
+    position: LogPosition,
+    bytes: &[u8],
+) -> Result<Option<LogEntry>, NodeError> {
     if bytes.len() > BACKGROUND_APPLY_BYTES {
         return Ok(None);
     }
@@ -82,11 +86,15 @@ pub(super) fn decode_if_cheap(state: &State, position: Position, bytes: &[u8]) -
     Ok((!state.is_expensive(&entry.command)).then_some(entry))
 }
 
-fn decode(position: Position, bytes: &[u8]) -> Result<Entry, NodeError> {
-    Entry::decode(bytes).map_err(|source| NodeError::Decode { index: position.index, source })
+fn decode(position: LogPosition, bytes: &[u8]) -> Result<LogEntry, NodeError> {
+    LogEntry::decode(bytes).map_err(|source| NodeError::Decode { index: position.index, source })
 }
 
-pub(super) fn apply_entry(state: &mut State, Position { index, term }: Position, entry: &Entry) -> Outcome {
+pub(super) fn apply_entry(
+    state: &mut State,
+    LogPosition { index, term }: LogPosition,
+    entry: &LogEntry,
+) -> ApplyOutcome {
     let outcome = state.apply(index, Term(term), entry);
     tracing::trace!(index, term, command = ?entry.command, reply = ?outcome.answer.reply, "applied");
     outcome
@@ -131,7 +139,7 @@ impl Server {
         let inbox = self.handle.inbox.clone();
         let own = self.node_id;
         tokio::task::spawn_blocking(move || {
-            let Content::Command(bytes) = &entry.content else {
+            let EntryContent::Command(bytes) = &entry.content else {
                 unreachable!("only commands are applied in the background")
             };
             let result = decode(entry.position, bytes).map(|command| {
@@ -174,7 +182,7 @@ impl Server {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::driver::{Driver, Recovered, Settings};
+    use blixard_core::driver::{Driver, DriverSettings, Recovered};
     use blixard_core::upgrade::AgentInfo;
     use blixard_model::command::{Command, ManifestOrigin, NewNode, Reply};
     use blixard_model::manifest::{Manifest, VmSpec};
@@ -185,7 +193,7 @@ mod tests {
 
     use super::*;
     use crate::server::{CommonParts, ServerParts, start};
-    use crate::store::Store;
+    use crate::store::StateStore;
     use crate::transport::Heartbeat;
     use crate::transport::tests::rig::Cluster;
     use crate::wal::Wal;
@@ -221,9 +229,9 @@ mod tests {
             let (handle, _ended) = start(ServerParts {
                 common: CommonParts::of(crate::transport::tests::rig::node(0), &nodes[0]),
                 raft: RaftId(1),
-                driver: Driver::new(Settings::new(RaftId(1), 7), Recovered::uninitialised(RaftId(1))).unwrap(),
+                driver: Driver::new(DriverSettings::new(RaftId(1), 7), Recovered::uninitialised(RaftId(1))).unwrap(),
                 wal: Wal::open(&dir.path().join("log")).unwrap().0,
-                store: Store::create(&dir.path().join("store")).unwrap(),
+                store: StateStore::create(&dir.path().join("store")).unwrap(),
                 state: State::default(),
                 bootstrap: Some(bootstrap_command()),
                 consistency_check_ticks: u64::MAX / 2,

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::driver::Position;
+use blixard_core::driver::LogPosition;
 use blixard_core::state::State;
 use blixard_model::types::NodeId;
 use blixard_sys::background;
@@ -50,7 +50,7 @@ impl Handle {
 }
 
 /// Returns the header of a backup that `node` makes now, or `None` if it is not a member of a cluster yet.
-fn header(state: &State, node: NodeId, position: Position) -> Option<BackupHeader> {
+fn header(state: &State, node: NodeId, position: LogPosition) -> Option<BackupHeader> {
     let by = state.nodes().get(&node)?.name.clone();
 
     // An earlier release would take the sealed rows of saved files for their content, so it must refuse the backup.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use blixard_core::driver::Position;
+use blixard_core::driver::LogPosition;
 use blixard_core::state::State;
 use blixard_model::command::Command;
 
@@ -24,7 +24,7 @@ impl Server {
     /// Cuts a checkpoint at exactly `position`. Its rows are hashed once they are in the store.
     ///
     /// If an earlier checkpoint is still waiting for the store, this server skips the consistency check.
-    pub(super) fn checkpoint_for_hash(&mut self, state: &State, position: Position) {
+    pub(super) fn checkpoint_for_hash(&mut self, state: &State, position: LogPosition) {
         self.set_applied(position);
         if !self.checkpointer.has_cut() {
             self.cut_checkpoint(state);

@@ -24,15 +24,15 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::time::Instant;
 
-use blixard_core::driver::{Checkpoint, CommitOnDisk, Durable, Write};
-use blixard_core::state::{RowChange, Table};
+use blixard_core::driver::{Checkpoint, CommitOnDisk, Durable, WalWrite};
+use blixard_core::state::{RowChange, StateTable};
 use blixard_sys::background;
 use tokio::sync::watch;
 
 use super::snapshot::drop_in_background;
 use super::{Input, NodeError};
 use crate::latency::Latency;
-use crate::store::{CheckpointReader, Store, StoreError};
+use crate::store::{CheckpointReader, StateStore, StoreError};
 use crate::wal::{Wal, WalError};
 
 /// Inbox of the event loop that owns the WAL and the store.
@@ -41,7 +41,7 @@ type Inbox = tokio::sync::mpsc::Sender<Input>;
 /// The WAL and its queued writes.
 pub(super) struct WalWriter {
     wal: Option<Wal>,
-    queue: Vec<Write>,
+    queue: Vec<WalWrite>,
     /// First index that the WAL must retain.
     release_before: u64,
     thread: Sender<WalJob>,
@@ -49,7 +49,7 @@ pub(super) struct WalWriter {
 
 struct WalJob {
     wal: Wal,
-    writes: Vec<Write>,
+    writes: Vec<WalWrite>,
     release_before: u64,
 }
 
@@ -64,11 +64,11 @@ impl WalWriter {
         let (thread, jobs) = channel::<WalJob>();
         let work = move || {
             for WalJob { mut wal, writes, release_before } in jobs {
-                let needs_sync = writes.iter().any(Write::needs_sync);
+                let needs_sync = writes.iter().any(WalWrite::needs_sync);
                 if needs_sync {
                     latency.send_modify(|latency| latency.syncs.begin(Instant::now()));
                 }
-                let result = wal.release_before(release_before).and_then(|()| Write::write_all(writes, &mut wal));
+                let result = wal.release_before(release_before).and_then(|()| WalWrite::write_all(writes, &mut wal));
                 if needs_sync {
                     latency.send_modify(|latency| latency.syncs.finish(Instant::now()));
                 }
@@ -82,7 +82,7 @@ impl WalWriter {
         Self { wal: Some(wal), queue: Vec::new(), release_before: 0, thread }
     }
 
-    pub(super) fn add(&mut self, write: Write) {
+    pub(super) fn add(&mut self, write: WalWrite) {
         self.queue.push(write);
     }
 
@@ -117,8 +117,8 @@ impl WalWriter {
 }
 
 /// Rows by key. `None` deletes the row.
-pub(super) type Rows = BTreeMap<Key, Value>;
-type Key = (Table, Vec<u8>);
+pub(super) type ChangedRows = BTreeMap<Key, Value>;
+type Key = (StateTable, Vec<u8>);
 type Value = Option<Arc<[u8]>>;
 
 pub(super) fn by_key(changes: Vec<RowChange>) -> impl Iterator<Item = (Key, Value)> {
@@ -127,37 +127,37 @@ pub(super) fn by_key(changes: Vec<RowChange>) -> impl Iterator<Item = (Key, Valu
 
 /// The store and the rows not yet written to it.
 pub(super) struct Checkpointer {
-    store: Option<Store>,
+    store: Option<StateStore>,
     /// Later layers replace the rows of earlier ones. The store thread merges them, which takes too long for the loop.
-    pending: Vec<Rows>,
+    pending: Vec<ChangedRows>,
     /// A checkpoint that was cut and is waiting for the store to become idle.
-    cut: Option<(Checkpoint, Vec<Rows>)>,
+    cut: Option<(Checkpoint, Vec<ChangedRows>)>,
     /// The next checkpoint, waiting for its commit index to be durable in the WAL.
-    next: Option<(Checkpoint, Vec<Rows>)>,
+    next: Option<(Checkpoint, Vec<ChangedRows>)>,
     thread: Sender<StoreJob>,
 }
 
 struct StoreJob {
-    store: Store,
-    rows: Vec<Rows>,
+    store: StateStore,
+    rows: Vec<ChangedRows>,
     checkpoint: Checkpoint,
     commit: CommitOnDisk,
 }
 
 /// Result of a checkpoint write.
 pub(crate) struct CheckpointWritten {
-    store: Store,
+    store: StateStore,
     /// Input rows of the write.
     changes: Vec<RowChange>,
     result: Result<Option<CheckpointReader>, StoreError>,
 }
 
 impl Checkpointer {
-    pub(super) fn new(store: Store, inbox: Inbox) -> Self {
+    pub(super) fn new(store: StateStore, inbox: Inbox) -> Self {
         let (thread, jobs) = channel::<StoreJob>();
         let work = move || {
             for StoreJob { mut store, rows, checkpoint, commit } in jobs {
-                let mut merged = Rows::new();
+                let mut merged = ChangedRows::new();
                 for mut layer in rows {
                     merged.append(&mut layer);
                 }
@@ -185,7 +185,7 @@ impl Checkpointer {
     }
 
     /// Like [`Self::add`], for many rows that are already sorted.
-    pub(super) fn add_many(&mut self, rows: Rows) {
+    pub(super) fn add_many(&mut self, rows: ChangedRows) {
         self.pending.push(rows);
     }
 
@@ -235,12 +235,12 @@ impl Checkpointer {
     }
 
     /// Returns the store, unless the store thread has it. Pending rows are not included.
-    pub(super) fn store(&mut self) -> Option<&mut Store> {
+    pub(super) fn store(&mut self) -> Option<&mut StateStore> {
         self.store.as_mut()
     }
 
     /// Takes the store, which must be idle. No checkpoint begins afterwards.
-    pub(super) fn take_store(&mut self) -> Store {
+    pub(super) fn take_store(&mut self) -> StateStore {
         self.store.take().expect("no checkpoint is in progress")
     }
 

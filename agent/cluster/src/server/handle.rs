@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use blixard_core::driver::{Message, Position};
+use blixard_core::driver::{LogPosition, Message};
 use blixard_core::lease::margin::Margins;
 use blixard_core::state::State;
 use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
@@ -16,10 +16,10 @@ use tokio::time::Instant;
 use super::heartbeat_forwarding::WorkerService;
 use super::leases::RenewalHistory;
 use super::local_view::{RaftStatus, SharedView};
-use super::proposals::{Client, PROPOSAL_TIMEOUT, ProposeError};
+use super::proposals::{PROPOSAL_TIMEOUT, ProposeError, RequestSequencer};
 use super::snapshot::SnapshotRequest;
 use super::volume_jobs::VolumeJobs;
-use super::{CommonParts, Input, Introduced, Notifications, Waiter};
+use super::{CommonParts, Input, Introduced, PublishedValues, Waiter};
 use crate::latency::Latency;
 use crate::transport::{
     ApiResponse, CertificateStatus, Member, MemberDirectory, PeerEvent, ProxyError, ReplayRequest, SnapshotRows,
@@ -49,7 +49,7 @@ pub struct Handle {
     is_stopping: watch::Sender<bool>,
     pub(super) transport: Arc<Transport>,
     pub(super) directory: watch::Receiver<Arc<MemberDirectory>>,
-    pub(super) client: Arc<Client>,
+    pub(super) client: Arc<RequestSequencer>,
     /// Highest applied index that this node knows of. The loop updates it.
     pub(crate) applied: Arc<AtomicU64>,
     /// `None` on a worker.
@@ -61,7 +61,7 @@ impl Handle {
         common: &CommonParts,
         inbox: Sender<Input>,
         view: SharedView,
-        notifications: &Notifications,
+        notifications: &PublishedValues,
         serving: Option<WorkerService>,
     ) -> Self {
         Self {
@@ -83,7 +83,7 @@ impl Handle {
             is_stopping: watch::Sender::default(),
             transport: common.transport.clone(),
             directory: common.directory.subscribe(),
-            client: Arc::new(Client::new(common.client)),
+            client: Arc::new(RequestSequencer::new(common.client)),
             applied: Arc::default(),
         }
     }
@@ -205,7 +205,7 @@ impl Handle {
     }
 
     /// Returns the rows of the snapshot at `position`, if it was announced to node `from`.
-    pub async fn snapshot(&self, from: NodeId, position: Position) -> Option<Arc<dyn SnapshotRows>> {
+    pub async fn snapshot(&self, from: NodeId, position: LogPosition) -> Option<Arc<dyn SnapshotRows>> {
         let peer = self.directory.borrow().get(from)?.raft?;
         self.request(|answer| Input::ServeSnapshot(SnapshotRequest { peer, position, answer })).await.ok()?
     }

@@ -176,7 +176,7 @@ mod tests {
 
     use super::*;
     use crate::server::local_view::{self, RaftStatus};
-    use crate::server::{CommonParts, INBOX_CAPACITY, Notifications};
+    use crate::server::{CommonParts, INBOX_CAPACITY, PublishedValues};
     use crate::transport::tests::rig::{Cluster, UNANSWERED, node, raft, wait_for};
 
     fn renewal(of: u64, epoch: NodeEpoch) -> Heartbeat {
@@ -190,7 +190,7 @@ mod tests {
         let common = CommonParts::of(node(1), &own);
         let (inbox, _inputs) = mpsc::channel(INBOX_CAPACITY);
         let (serving, waiting) = WorkerService::new(AssignmentWatchers::default());
-        let notifications = Notifications::default();
+        let notifications = PublishedValues::default();
         let view = local_view::SharedView::new(State::default(), RaftStatus::for_worker(node(1)));
         let handle = Handle::new(&common, inbox, view, &notifications, Some(serving));
         let forwarding = tokio::spawn(run(handle.clone(), waiting));

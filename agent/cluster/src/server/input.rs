@@ -40,7 +40,7 @@ pub(crate) enum Input {
     CopyState(oneshot::Sender<Arc<background_apply::StateCopy>>),
     StateCopied,
     /// The fetch of a snapshot announced by the leader finished or failed.
-    SnapshotFetched(Box<(Message, Result<snapshot::Fetched, snapshot::FetchError>)>),
+    SnapshotFetched(Box<(Message, Result<snapshot::Fetched, snapshot::SnapshotFetchError>)>),
     /// A follower requests the rows of a snapshot that was announced to it.
     ServeSnapshot(snapshot::SnapshotRequest),
     /// A user requests a leadership transfer, to the given server or to the most up-to-date one. The response is the

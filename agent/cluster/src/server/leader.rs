@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::driver::{Role, Transfer, TransferReason};
+use blixard_core::driver::{RaftRole, Transfer, TransferReason};
 use blixard_core::schedule::maintenance::admission::{self, InFlight};
 use blixard_core::schedule::maintenance::{reboots, shutdown};
-use blixard_core::schedule::{self, Clock, ClockMonitor, Pass, SLICE_BUDGET};
+use blixard_core::schedule::{self, ClockMonitor, LeaderClock, Pass, SLICE_BUDGET};
 use blixard_core::{membership, state};
-use blixard_model::command::{Command, CommandResponse, Entry, Reply};
+use blixard_model::command::{Command, CommandResponse, LogEntry, Reply};
 use blixard_model::refusal::Refusal;
 use blixard_model::types::{NodeId, RaftId, Term};
 use blixard_sys::boot_time;
@@ -176,7 +176,7 @@ impl Server {
         }
     }
 
-    fn clock(&mut self) -> Clock {
+    fn clock(&mut self) -> LeaderClock {
         self.lead.clock.read(now(), boot_time::now().0 / 1_000_000)
     }
 
@@ -222,7 +222,7 @@ impl Server {
     }
 
     /// Advances a rolling reboot to the next host when that is due.
-    fn reboot_next(&mut self, clock: Clock) {
+    fn reboot_next(&mut self, clock: LeaderClock) {
         let decision = {
             let view = self.view.read();
             if view.state.rolling_reboot().is_none() {
@@ -241,7 +241,7 @@ impl Server {
         }
     }
 
-    fn advance_shutdown(&mut self, clock: Clock) {
+    fn advance_shutdown(&mut self, clock: LeaderClock) {
         let decision = shutdown::next(&self.view.read().state, clock);
         if let Some(decision) = decision {
             tracing::info!(?decision, "advancing the cluster's shutdown");
@@ -252,7 +252,7 @@ impl Server {
     /// Starts a leadership transfer requested by a user. Returns the transfer target or an error message.
     pub(super) fn transfer(&mut self, to: Option<NodeId>) -> Result<RaftId, String> {
         let status = self.driver.status();
-        if status.soft.role != Role::Leader {
+        if status.soft.role != RaftRole::Leader {
             return Err("this host is no longer the leader; hint: try again".to_owned());
         }
         let peer = membership::transfer_target(&self.view.read().state, to, &status)?;
@@ -371,7 +371,7 @@ impl Server {
         let (answer, answered) = oneshot::channel();
         // The decision is recomputed after the deadline. If it commits late, `apply` still validates it.
         let deadline = Instant::now() + Duration::from_secs(5);
-        let entry = Entry { at: now(), decided_in: Some(term), request: None, command };
+        let entry = LogEntry { at: now(), decided_in: Some(term), request: None, command };
         match self.append(&entry.command, entry.encode(), Waiter { deadline, answer }) {
             Ok(()) => {
                 self.lead.pending_decisions.push(answered);

@@ -103,7 +103,7 @@ fn recovery_hint(state: &State, status: &RaftStatus, faults: &BTreeMap<NodeId, S
 
 #[cfg(test)]
 mod tests {
-    use blixard_model::command::{Command, Entry, NewNode};
+    use blixard_model::command::{Command, LogEntry, NewNode};
     use blixard_model::types::{ClusterId, Hash, Level, NodeRole, Term, Timestamp};
 
     use super::*;
@@ -124,7 +124,7 @@ mod tests {
         let commands =
             [(Some(Term(1)), bootstrap), (None, Command::Admit(host("beta"))), (None, Command::Admit(host("gamma")))];
         for (index, (decided_in, command)) in (1..).zip(commands) {
-            let entry = Entry { at: Timestamp(0), decided_in, request: None, command };
+            let entry = LogEntry { at: Timestamp(0), decided_in, request: None, command };
             state.apply(index, Term(1), &entry);
         }
         let status = RaftStatus {

@@ -5,7 +5,7 @@ use tokio::sync::watch;
 
 /// Values that the event loop publishes to watchers.
 #[derive(Default)]
-pub(crate) struct Notifications {
+pub(crate) struct PublishedValues {
     /// Increases on every change of the state, the leader or the servers.
     pub revision: watch::Sender<u64>,
     /// Increases on every change of this node's placements.

@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use blixard_core::state::SESSION_WINDOW;
-use blixard_model::command::{self, AuditAction, Command, CommandResponse, Entry, Reply, Request, TraceParent};
+use blixard_model::command::{
+    self, AuditAction, Command, CommandResponse, LogEntry, Reply, RequestIdentity, TraceParent,
+};
 use blixard_model::format;
 use blixard_model::limits::{self, Excess};
 use blixard_model::types::{ClientId, RaftId, Timestamp};
@@ -148,7 +150,7 @@ impl Handle {
     pub async fn propose_on_leader(
         &self,
         command: Command,
-        request: Option<Request>,
+        request: Option<RequestIdentity>,
         deadline: Instant,
     ) -> Result<CommandResponse, ForwardError> {
         match self.propose_here(command, request, deadline).await {
@@ -165,13 +167,13 @@ impl Handle {
     async fn propose_here(
         &self,
         command: Command,
-        request: Option<Request>,
+        request: Option<RequestIdentity>,
         deadline: Instant,
     ) -> Result<Result<CommandResponse, AttemptError>, ProposeError> {
         let (answer, answered) = oneshot::channel();
         let waiting = Waiter { deadline: deadline.into_std(), answer };
         // Only the leader makes decisions: `apply` rejects a decision that has no term.
-        let entry = Entry { at: now(), decided_in: None, request, command };
+        let entry = LogEntry { at: now(), decided_in: None, request, command };
 
         // Checked here, because the event loop must never see an oversized command.
         let is_registered = |node, labels: &_| {
@@ -237,12 +239,12 @@ impl Handle {
 }
 
 /// Encodes a command for forwarding. The leader sets the timestamp.
-fn encode(command: &Command, request: Request) -> Vec<u8> {
-    Entry { at: Timestamp(0), decided_in: None, request: Some(request), command: command.clone() }.encode()
+fn encode(command: &Command, request: RequestIdentity) -> Vec<u8> {
+    LogEntry { at: Timestamp(0), decided_in: None, request: Some(request), command: command.clone() }.encode()
 }
 
 /// Assigns sequence numbers to this agent's requests.
-pub(super) struct Client {
+pub(super) struct RequestSequencer {
     id: ClientId,
     open: Mutex<InFlightRequests>,
     /// Notified when a request completes.
@@ -258,11 +260,11 @@ struct InFlightRequests {
 
 /// Marks a request as in flight until dropped.
 struct RequestGuard<'a> {
-    client: &'a Client,
-    request: Request,
+    client: &'a RequestSequencer,
+    request: RequestIdentity,
 }
 
-impl Client {
+impl RequestSequencer {
     pub fn new(id: ClientId) -> Self {
         Self { id, open: Mutex::default(), answered: Notify::new() }
     }
@@ -275,7 +277,7 @@ impl Client {
         let answered = *open.waiting.first().expect("a request was just inserted");
         RequestGuard {
             client: self,
-            request: Request::new(self.id, sequence, answered, applied.saturating_add(SESSION_WINDOW)),
+            request: RequestIdentity::new(self.id, sequence, answered, applied.saturating_add(SESSION_WINDOW)),
         }
     }
 }

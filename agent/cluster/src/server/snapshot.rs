@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Duration;
 
-use blixard_core::driver::{Checkpoint, Install, Message, Position, announced_snapshot};
+use blixard_core::driver::{Checkpoint, Install, LogPosition, Message, announced_snapshot};
 use blixard_core::state::{RowError, State, StateLoader};
 use blixard_model::types::{NodeId, RaftId};
 use blixard_sys::memory;
@@ -27,7 +27,7 @@ use tokio::task::AbortHandle;
 
 use super::{AttemptError, Input, NodeError, Server};
 use crate::store::{CheckpointReader, ChunkError, IncomingSnapshot, rows_of};
-use crate::transport::{SnapshotError, SnapshotRows, Transport};
+use crate::transport::{SnapshotRows, SnapshotTransferError, Transport};
 
 /// Size of the rows in one chunk.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -46,9 +46,9 @@ pub(super) struct Snapshots {
     pub latest: Option<Arc<CheckpointReader>>,
     offers: BTreeMap<RaftId, Offer>,
     /// Position of the snapshot being fetched, and the task that fetches it.
-    fetching: Option<(Position, AbortHandle)>,
+    fetching: Option<(LogPosition, AbortHandle)>,
     /// A fetched snapshot, kept until Raft requests its installation.
-    fetched: Option<(Position, Fetched)>,
+    fetched: Option<(LogPosition, Fetched)>,
 }
 
 /// A complete snapshot and the state built from its rows.
@@ -59,18 +59,18 @@ pub(crate) struct Fetched {
 
 /// A snapshot that was announced to a follower.
 struct Offer {
-    source: Arc<Source>,
+    source: Arc<SnapshotSource>,
     /// Number of chunks requested as of the last check, and the tick at which that number changed.
     seen: (u64, u64),
 }
 
 /// The rows of one snapshot for one follower.
-pub(super) struct Source {
+pub(super) struct SnapshotSource {
     reader: Arc<CheckpointReader>,
     chunks: AtomicU64,
 }
 
-impl SnapshotRows for Source {
+impl SnapshotRows for SnapshotSource {
     fn chunk(&self, after: &[u8]) -> Result<(Vec<u8>, Option<Vec<u8>>), String> {
         self.chunks.fetch_add(1, Ordering::Relaxed);
         self.reader.chunk(after, CHUNK_BYTES).map_err(|error| blixard_sys::error_chain(&error))
@@ -87,12 +87,12 @@ impl Server {
             // Raft announces the store's latest checkpoint, which is kept in `latest`.
             let Some(reader) = latest else { continue };
             tracing::info!(%peer, index = position.index, "offering a snapshot");
-            let source = Arc::new(Source { reader, chunks: AtomicU64::new(0) });
+            let source = Arc::new(SnapshotSource { reader, chunks: AtomicU64::new(0) });
             self.snapshots.offers.insert(peer, Offer { source, seen: (0, self.ticks) });
         }
     }
 
-    pub(super) fn serve_snapshot(&self, peer: RaftId, position: Position) -> Option<Arc<dyn SnapshotRows>> {
+    pub(super) fn serve_snapshot(&self, peer: RaftId, position: LogPosition) -> Option<Arc<dyn SnapshotRows>> {
         let offer = self.snapshots.offers.get(&peer)?;
         let source = Some(&offer.source).filter(|source| source.reader.checkpoint().position == position)?;
         Some(source.clone())
@@ -165,7 +165,7 @@ impl Server {
     pub(super) fn on_snapshot_fetched(
         &mut self,
         message: Message,
-        fetched: Result<Fetched, FetchError>,
+        fetched: Result<Fetched, SnapshotFetchError>,
     ) -> Result<(), NodeError> {
         let Some(Checkpoint { position, .. }) = announced_snapshot(&message) else { return Ok(()) };
         if self.snapshots.fetching.take_if(|(at, _)| *at == position).is_none() {
@@ -179,8 +179,8 @@ impl Server {
                 // Keep any earlier snapshot that Raft has accepted.
                 Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "rejected a snapshot"),
             },
-            Err(FetchError::Put(ChunkError::Write(error))) => return Err(NodeError::SpoolSnapshot(error)),
-            Err(FetchError::Rows(error)) => return Err(NodeError::Rows(error)),
+            Err(SnapshotFetchError::Put(ChunkError::Write(error))) => return Err(NodeError::SpoolSnapshot(error)),
+            Err(SnapshotFetchError::Rows(error)) => return Err(NodeError::Rows(error)),
             Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "cannot fetch a snapshot"),
         }
         Ok(())
@@ -227,9 +227,9 @@ impl Server {
 
 /// Why a snapshot could not be fetched.
 #[derive(Debug, thiserror::Error)]
-pub enum FetchError {
+pub enum SnapshotFetchError {
     #[error("the leader's snapshot stream was interrupted too many times")]
-    Stream(#[source] SnapshotError),
+    Stream(#[source] SnapshotTransferError),
     #[error("cannot save a snapshot chunk")]
     Put(#[source] ChunkError),
     #[error("cannot load the state from the snapshot")]
@@ -241,8 +241,8 @@ async fn fetch(
     mut incoming: IncomingSnapshot,
     transport: &Transport,
     from: NodeId,
-    position: Position,
-) -> Result<Fetched, FetchError> {
+    position: LogPosition,
+) -> Result<Fetched, SnapshotFetchError> {
     let (sender, receiver) = sync_channel(MAX_QUEUED_CHUNKS);
     let loader = tokio::task::spawn_blocking(move || load(&receiver));
 
@@ -263,7 +263,7 @@ async fn fetch(
                     let _ = to_loader.send(chunk);
                     Ok((incoming, is_last))
                 });
-                let (spooled, is_last) = put.await.map_err(FetchError::Put)?;
+                let (spooled, is_last) = put.await.map_err(SnapshotFetchError::Put)?;
                 incoming = spooled;
 
                 if is_last {
@@ -276,20 +276,20 @@ async fn fetch(
         };
 
         attempts += 1;
-        if attempts >= FETCH_ATTEMPTS || matches!(error, SnapshotError::Gone { .. }) {
-            return Err(FetchError::Stream(error));
+        if attempts >= FETCH_ATTEMPTS || matches!(error, SnapshotTransferError::Gone { .. }) {
+            return Err(SnapshotFetchError::Stream(error));
         }
         tokio::time::sleep(FETCH_RETRY_DELAY).await;
     }
 }
 
 /// Builds a state from the incoming chunks.
-fn load(chunks: &Receiver<Vec<u8>>) -> Result<State, FetchError> {
+fn load(chunks: &Receiver<Vec<u8>>) -> Result<State, SnapshotFetchError> {
     let mut loading = StateLoader::default();
     for chunk in chunks {
-        loading.extend(rows_of(&chunk).map_err(FetchError::Put)?);
+        loading.extend(rows_of(&chunk).map_err(SnapshotFetchError::Put)?);
     }
-    loading.finish().map_err(FetchError::Rows)
+    loading.finish().map_err(SnapshotFetchError::Rows)
 }
 
 const TASK_COMPLETES: &str = "the task neither panics nor is cancelled";
@@ -309,7 +309,7 @@ pub(super) fn drop_in_background<T: Send + 'static>(large: T) {
 /// A request for the rows of a snapshot that this node has announced.
 pub(crate) struct SnapshotRequest {
     pub peer: RaftId,
-    pub position: Position,
+    pub position: LogPosition,
     pub answer: oneshot::Sender<Option<Arc<dyn SnapshotRows>>>,
 }
 
@@ -318,12 +318,12 @@ mod tests {
     use std::sync::Mutex;
 
     use blixard_core::driver::{Membership, Recovered};
-    use blixard_model::command::{Command, Entry, NewNode};
+    use blixard_model::command::{Command, LogEntry, NewNode};
     use blixard_model::types::{ClusterId, Hash, Level, Term, Timestamp};
     use raft::eraftpb::HardState;
 
     use super::*;
-    use crate::store::Store;
+    use crate::store::StateStore;
     use crate::transport::tests::rig::{Cluster, node};
 
     /// A source that fails the third chunk request.
@@ -359,15 +359,15 @@ mod tests {
             first,
             listed_servers: 1,
         };
-        let entry = Entry { at: Timestamp(0), decided_in: Some(Term(1)), request: None, command };
+        let entry = LogEntry { at: Timestamp(0), decided_in: Some(Term(1)), request: None, command };
         let mut state = State::default();
         let changes = state.apply(1, Term(1), &entry).changes;
 
         let directory = tempfile::tempdir().unwrap();
-        let create = |name| Store::create(&directory.path().join(name)).unwrap();
+        let create = |name| StateStore::create(&directory.path().join(name)).unwrap();
         let mut source = create("source");
         let target = create("target");
-        let position = Position { index: 1, term: 1 };
+        let position = LogPosition { index: 1, term: 1 };
         let checkpoint = Checkpoint { position, membership: Membership::bootstrapped_by(RaftId(1)) };
         let hard_state = HardState { term: 1, vote: 1, commit: 1 };
         let commit = Recovered { hard_state, ..Recovered::default() }.commit();

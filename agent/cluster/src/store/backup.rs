@@ -10,14 +10,14 @@
 use std::io::{self, Read};
 use std::ops::ControlFlow;
 
-use blixard_core::driver::Position;
-use blixard_core::state::Table;
+use blixard_core::driver::LogPosition;
+use blixard_core::state::StateTable;
 use blixard_model::NEWER_AGENT_HINT;
 use blixard_model::types::{Hash, Level, NodeName, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::record::{self, RecordHeader};
-use super::snapshot::{CheckpointReader, Chunk};
+use super::snapshot::{CheckpointReader, RowChunk};
 use super::{FORMAT, StoreError};
 use crate::pki::{ClusterSecret, SecretError, Secrets};
 
@@ -35,7 +35,7 @@ pub struct BackupHeader {
     /// Feature level that an agent must support to restore the backup.
     pub level: Level,
     /// Last log entry included in the backup.
-    pub position: Position,
+    pub position: LogPosition,
     /// Creation time, by the clock of the node that made the backup.
     pub taken_at: Timestamp,
     pub by: NodeName,
@@ -43,7 +43,7 @@ pub struct BackupHeader {
 
 /// Why a backup file cannot be restored.
 #[derive(Debug, thiserror::Error)]
-pub enum BackupError {
+pub enum BackupFileError {
     #[error("cannot read the file")]
     Read(#[source] io::Error),
     #[error("the file is not a Blixard backup")]
@@ -99,8 +99,8 @@ pub fn write(
 
 /// Returns a chunk in which no saved file is in clear.
 fn with_sealed_files(chunk: Vec<u8>, secret: Option<&ClusterSecret>) -> Vec<u8> {
-    let is_files = |table: u8| Table::ALL[usize::from(table)] == Table::Files;
-    let Chunk { rows, total } = Chunk::read(&chunk).expect("this agent has encoded the chunk");
+    let is_files = |table: u8| StateTable::ALL[usize::from(table)] == StateTable::Files;
+    let RowChunk { rows, total } = RowChunk::read(&chunk).expect("this agent has encoded the chunk");
     if !rows.iter().any(|(table, ..)| is_files(*table)) {
         return chunk;
     }
@@ -113,7 +113,7 @@ fn with_sealed_files(chunk: Vec<u8>, secret: Option<&ClusterSecret>) -> Vec<u8> 
     encoded(&(sealed.collect::<Vec<_>>(), total))
 }
 
-/// Returns the row of [`Table::Files`] that a backup with this `level` stores as `value`, or `None` if it lacks the row.
+/// Returns the row of [`StateTable::Files`] that a backup with this `level` stores as `value`, or `None` if it lacks the row.
 ///
 /// # Errors
 /// The row was sealed with none of `secrets`, or is corrupt.
@@ -134,36 +134,36 @@ pub fn open_files(level: Level, value: &[u8], secrets: &Secrets) -> Result<Optio
 pub fn read(
     file: impl Read,
     begin: impl FnOnce(&BackupHeader),
-    mut take: impl FnMut((Table, &[u8], &[u8])),
-) -> Result<BackupHeader, BackupError> {
+    mut take: impl FnMut((StateTable, &[u8], &[u8])),
+) -> Result<BackupHeader, BackupFileError> {
     let mut file = Records { file, offset: 0 };
     let magic = file.bytes(MAGIC.len())?;
     if magic.as_deref() != Some(MAGIC) {
-        return Err(BackupError::Foreign);
+        return Err(BackupFileError::Foreign);
     }
-    let version = file.bytes(size_of_val(&FORMAT))?.ok_or(BackupError::Truncated)?;
+    let version = file.bytes(size_of_val(&FORMAT))?.ok_or(BackupFileError::Truncated)?;
     match u32::from_le_bytes(version.try_into().expect("the slice has four bytes")) {
         FORMAT => {}
-        version => return Err(BackupError::OtherFormat { version }),
+        version => return Err(BackupFileError::OtherFormat { version }),
     }
 
     let mut digest = Digest::default();
     let (offset, record) = file.record()?;
-    let head: BackupHeader = postcard::from_bytes(&record).map_err(|_| BackupError::Newer { offset })?;
+    let head: BackupHeader = postcard::from_bytes(&record).map_err(|_| BackupFileError::Newer { offset })?;
     digest.add(&record);
     begin(&head);
 
     let mut rows = 0;
     loop {
         let (offset, record) = file.record()?;
-        let chunk = Chunk::read(&record).map_err(|_| BackupError::Newer { offset })?;
+        let chunk = RowChunk::read(&record).map_err(|_| BackupFileError::Newer { offset })?;
         digest.add(&record);
         rows += chunk.rows.len() as u64;
         let total = chunk.total;
         chunk.rows().for_each(&mut take);
         match total {
             Some(total) if total == rows => break,
-            Some(_) => return Err(BackupError::Damaged { offset }),
+            Some(_) => return Err(BackupFileError::Damaged { offset }),
             None => {}
         }
     }
@@ -171,7 +171,7 @@ pub fn read(
     // The digest of all records must be the last thing in the file.
     let (offset, end) = file.record()?;
     if end != encoded(&digest.end()) || file.bytes(1)?.is_some() {
-        return Err(BackupError::Damaged { offset });
+        return Err(BackupFileError::Damaged { offset });
     }
     Ok(head)
 }
@@ -207,20 +207,20 @@ struct Records<F> {
 
 impl<F: Read> Records<F> {
     /// Reads the next `bytes` bytes, or returns `None` if the file is shorter.
-    fn bytes(&mut self, bytes: usize) -> Result<Option<Vec<u8>>, BackupError> {
+    fn bytes(&mut self, bytes: usize) -> Result<Option<Vec<u8>>, BackupFileError> {
         let mut taken = Vec::new();
-        let read = (&mut self.file).take(bytes as u64).read_to_end(&mut taken).map_err(BackupError::Read)?;
+        let read = (&mut self.file).take(bytes as u64).read_to_end(&mut taken).map_err(BackupFileError::Read)?;
         self.offset += read as u64;
         Ok((read == bytes).then_some(taken))
     }
 
     /// Reads the next record and returns it with its offset.
-    fn record(&mut self) -> Result<(u64, Vec<u8>), BackupError> {
+    fn record(&mut self) -> Result<(u64, Vec<u8>), BackupFileError> {
         let offset = self.offset;
-        let head = self.bytes(record::HEADER_BYTES)?.ok_or(BackupError::Truncated)?;
+        let head = self.bytes(record::HEADER_BYTES)?.ok_or(BackupFileError::Truncated)?;
         let head = RecordHeader::read(head.try_into().expect("the slice has the header's length"))
-            .ok_or(BackupError::Damaged { offset })?;
-        let record = self.bytes(head.bytes)?.ok_or(BackupError::Truncated)?;
-        if head.matches(&record) { Ok((offset, record)) } else { Err(BackupError::Damaged { offset }) }
+            .ok_or(BackupFileError::Damaged { offset })?;
+        let record = self.bytes(head.bytes)?.ok_or(BackupFileError::Truncated)?;
+        if head.matches(&record) { Ok((offset, record)) } else { Err(BackupFileError::Damaged { offset }) }
     }
 }

@@ -12,14 +12,14 @@ const NEWEST: u8 = 3;
 const VERSIONS_AT: [u64; 2] = [64, 192];
 
 /// Classification of a file by its header.
-pub enum Layout {
+pub enum FileLayout {
     Known,
     Newer,
     /// Not a redb file, or the header is corrupt.
     Foreign,
 }
 
-impl Layout {
+impl FileLayout {
     /// # Errors
     /// Returns the I/O error.
     pub fn of(file: &impl StorageBackend) -> io::Result<Self> {

@@ -7,7 +7,7 @@ use std::ops::{Bound, Range};
 use std::path::PathBuf;
 
 use blixard_core::driver::Checkpoint;
-use blixard_core::state::Table;
+use blixard_core::state::StateTable;
 use blixard_model::NEWER_AGENT_HINT;
 use blixard_model::types::Hash;
 use redb::{ReadTransaction, ReadableTable, ReadableTableMetadata, WriteTransaction};
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::dir::{FsStoreDir, StoreDir};
 use super::spool::SpoolWriter;
-use super::{Store, StoreError, rows};
+use super::{StateStore, StoreError, rows};
 
 /// Read-only view of the store at one checkpoint.
 pub struct CheckpointReader {
@@ -27,12 +27,12 @@ pub struct CheckpointReader {
 /// Chunk size for hashing. Changing it changes the hash.
 const HASHED_BYTES: usize = 256 << 10;
 
-/// Position of a row: the index of its table in [`Table::ALL`], and its key.
+/// Position of a row: the index of its table in [`StateTable::ALL`], and its key.
 type RowPosition = (u8, Vec<u8>);
 
 /// A decoded chunk. [`ChunkBuilder`] encodes one.
 #[derive(Deserialize)]
-pub(super) struct Chunk<'a> {
+pub(super) struct RowChunk<'a> {
     #[serde(borrow)]
     pub rows: Vec<Row<'a>>,
     /// Total number of rows. Set only in the last chunk.
@@ -42,20 +42,20 @@ pub(super) struct Chunk<'a> {
 /// Table index, key and value of a row.
 type Row<'a> = (u8, &'a [u8], &'a [u8]);
 
-impl<'a> Chunk<'a> {
+impl<'a> RowChunk<'a> {
     pub fn read(bytes: &'a [u8]) -> Result<Self, ChunkError> {
         let chunk: Self = postcard::from_bytes(bytes).map_err(|_| ChunkError::Unreadable)?;
-        let is_known = |(table, ..): &Row| usize::from(*table) < Table::ALL.len();
+        let is_known = |(table, ..): &Row| usize::from(*table) < StateTable::ALL.len();
         if chunk.rows.iter().all(is_known) { Ok(chunk) } else { Err(ChunkError::Unreadable) }
     }
 
-    pub fn rows(self) -> impl Iterator<Item = (Table, &'a [u8], &'a [u8])> {
-        self.rows.into_iter().map(|(table, key, value)| (Table::ALL[usize::from(table)], key, value))
+    pub fn rows(self) -> impl Iterator<Item = (StateTable, &'a [u8], &'a [u8])> {
+        self.rows.into_iter().map(|(table, key, value)| (StateTable::ALL[usize::from(table)], key, value))
     }
 
     pub fn insert(&self, transaction: &WriteTransaction) -> Result<(), redb::Error> {
         for group in self.rows.chunk_by(|(one, ..), (other, ..)| one == other) {
-            let mut table = transaction.open_table(rows(Table::ALL[usize::from(group[0].0)]))?;
+            let mut table = transaction.open_table(rows(StateTable::ALL[usize::from(group[0].0)]))?;
             for (_, key, value) in group {
                 table.insert(*key, *value)?;
             }
@@ -112,8 +112,8 @@ fn append(bytes: &mut Vec<u8>, value: &impl Serialize) {
 ///
 /// # Errors
 /// Fails if the chunk cannot be decoded.
-pub fn rows_of(chunk: &[u8]) -> Result<impl Iterator<Item = (Table, &[u8], &[u8])>, ChunkError> {
-    Chunk::read(chunk).map(Chunk::rows)
+pub fn rows_of(chunk: &[u8]) -> Result<impl Iterator<Item = (StateTable, &[u8], &[u8])>, ChunkError> {
+    RowChunk::read(chunk).map(RowChunk::rows)
 }
 
 /// Why a chunk cannot be added to an incoming snapshot.
@@ -168,7 +168,7 @@ impl CheckpointReader {
     fn read(&self, after: Option<&RowPosition>, bytes: usize) -> Result<(Vec<u8>, Option<Vec<u8>>), redb::Error> {
         let mut chunk = ChunkBuilder::default();
         let mut total = 0;
-        for (number, table) in (0_u8..).zip(Table::ALL) {
+        for (number, table) in (0_u8..).zip(StateTable::ALL) {
             // An older agent with the same format may not have created this table.
             let opened = match self.transaction.open_table(rows(table)) {
                 Err(redb::TableError::TableDoesNotExist(_)) => continue,
@@ -219,7 +219,7 @@ impl<H: StoreDir> IncomingSnapshot<H> {
     /// # Errors
     /// Fails if the chunk cannot be decoded, rows are missing, or the disk fails.
     pub fn put(&mut self, bytes: &[u8]) -> Result<bool, ChunkError> {
-        let Chunk { rows, total } = Chunk::read(bytes)?;
+        let RowChunk { rows, total } = RowChunk::read(bytes)?;
         self.rows += rows.len() as u64;
         if let Some(total) = total.filter(|total| *total != self.rows) {
             return Err(ChunkError::Incomplete { found: self.rows, total });
@@ -233,8 +233,8 @@ impl<H: StoreDir> IncomingSnapshot<H> {
     }
 }
 
-impl<H: StoreDir> Store<H> {
-    /// Durably replaces this store's content with a complete snapshot. The next [`Store::commit`] loads its rows into
+impl<H: StoreDir> StateStore<H> {
+    /// Durably replaces this store's content with a complete snapshot. The next [`StateStore::commit`] loads its rows into
     /// the tables.
     ///
     /// # Errors

@@ -17,7 +17,7 @@ use redb::StorageBackend as _;
 
 use super::dir::{StoreDir, StoreFile};
 use super::record::{self, RecordHeader};
-use super::snapshot::Chunk;
+use super::snapshot::RowChunk;
 use super::{FORMAT, StoreError, encoded};
 
 const MAGIC: &[u8] = b"blixard snapshot\n";
@@ -114,12 +114,12 @@ impl<H: StoreDir> Spool<H> {
     }
 
     /// Passes every chunk to `take`, in order.
-    pub fn read(&self, mut take: impl FnMut(Chunk) -> Result<(), StoreError>) -> Result<(), StoreError> {
+    pub fn read(&self, mut take: impl FnMut(RowChunk) -> Result<(), StoreError>) -> Result<(), StoreError> {
         let mut rows = 0;
         let mut total = None;
         for record in Records::open(&self.dir)?.ok_or_else(|| damaged(&self.dir))?.skip(1) {
             let record = record?;
-            let chunk = Chunk::read(&record).map_err(|_| unreadable(&self.dir))?;
+            let chunk = RowChunk::read(&record).map_err(|_| unreadable(&self.dir))?;
             rows += chunk.rows.len() as u64;
             total = chunk.total;
             take(chunk)?;

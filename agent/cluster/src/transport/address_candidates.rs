@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use blixard_model::types::{Address, NodeId, NodeName, Server};
+use blixard_model::types::{Address, NodeId, NodeName, ServerEntry};
 use futures_util::FutureExt as _;
 use futures_util::future::select_ok;
 use rustls::ClientConfig;
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
 use super::Member;
-use super::connect::{ConnectError, STALE_AFTER, connect, retry_if_stale};
+use super::connect::{PeerConnectError, STALE_AFTER, connect, retry_if_stale};
 
 /// Member addresses from sources other than the cluster state. Clones share the same data.
 #[derive(Clone, Default)]
@@ -26,7 +26,7 @@ pub struct AddressCandidates {
 
 impl AddressCandidates {
     /// Creates the set from the servers in this host's configuration.
-    pub fn new(configured: &[Server]) -> Self {
+    pub fn new(configured: &[ServerEntry]) -> Self {
         let configured = configured.iter().map(|server| (server.name.clone(), server.address.clone())).collect();
         Self { configured: Arc::new(configured), advertised: Arc::default() }
     }
@@ -59,7 +59,7 @@ impl AddressCandidates {
         node: NodeId,
         member: &Member,
         config: ClientConfig,
-    ) -> Result<(Address, TlsStream<TcpStream>), ConnectError> {
+    ) -> Result<(Address, TlsStream<TcpStream>), PeerConnectError> {
         let config = Arc::new(config);
         let attempt = |address: Address| {
             let config = config.clone();

@@ -13,7 +13,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_model::types::{Address, Hash, InvalidValue, Level, NodeName, NodeRole, PublicKey, Server};
+use blixard_model::types::{Address, Hash, InvalidValue, Level, NodeName, NodeRole, PublicKey, ServerEntry};
 use blixard_proto::peer as proto;
 use blixard_proto::peer::admit_reply::Result as Reply;
 use blixard_proto::peer::join_server::Join;
@@ -24,8 +24,8 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
-use super::listener::Caller;
-use super::{Admission, Candidate, Credential, Shared};
+use super::listener::RemotePeer;
+use super::{Candidate, MemberAdmission, PresentedCredential, Shared};
 use crate::pki::{ClusterSecret, HostKey, Issued, Secrets, random, verify_signature};
 
 /// How long after Hello an Admit is accepted.
@@ -105,7 +105,7 @@ pub struct Challenge {
 }
 
 /// Hashes the names in `cluster.servers`, in order. Hosts with equal hashes agree on which server bootstraps.
-pub fn hash_of_names(servers: &[Server]) -> Hash {
+pub fn hash_of_names(servers: &[ServerEntry]) -> Hash {
     let names: Vec<&str> = servers.iter().map(|server| server.name.as_str()).collect();
     Hash::of(names.join("\n").as_bytes())
 }
@@ -117,13 +117,13 @@ pub struct JoinService {
 
 impl JoinService {
     /// Counts a join attempt, and refuses it if the rate limit is exceeded.
-    pub(super) fn count_attempt(&self, caller: &Caller) -> Result<(), Status> {
+    pub(super) fn count_attempt(&self, caller: &RemotePeer) -> Result<(), Status> {
         let counted = self.shared.rate_limiter.count_attempt(caller.remote.ip(), Instant::now());
         counted.map_err(|error| Status::resource_exhausted(error.to_string()))
     }
 
     /// Refunds a successful attempt to the rate limit.
-    pub(super) fn refund_attempt(&self, caller: &Caller) {
+    pub(super) fn refund_attempt(&self, caller: &RemotePeer) {
         self.shared.rate_limiter.refund_attempt(caller.remote.ip(), Instant::now());
     }
 
@@ -135,20 +135,20 @@ impl JoinService {
     /// Returns the credential that an Admit request proves. The request must come from the host that sent the Hello.
     fn verify_proof(
         &self,
-        caller: &Caller,
+        caller: &RemotePeer,
         transcript: &Transcript,
         admit: &AdmitRequest,
         address: &Address,
-    ) -> Result<Credential, Status> {
+    ) -> Result<PresentedCredential, Status> {
         let AdmitRequest { name, request, proof, declared, .. } = admit;
         let (credential, what) = if let Some(key) = declared {
             let key = parse(key)?;
             let is_proved = transcript.verify_signature(&key, address, request, proof);
-            (is_proved.then_some(Credential::Key(key)), "possession of the declared key")
+            (is_proved.then_some(PresentedCredential::Key(key)), "possession of the declared key")
         } else {
             let secret = self.secrets()?.find(|secret| transcript.verify_joiner(secret, address, request, proof));
             let what = "knowledge of the cluster secret; cluster.secret_file must have the same content on both hosts";
-            (secret.map(|secret| Credential::Secret(secret.id())), what)
+            (secret.map(|secret| PresentedCredential::Secret(secret.id())), what)
         };
         if name == transcript.joiner.as_str()
             && let Some(credential) = credential
@@ -233,7 +233,7 @@ impl Join for JoinService {
         let request = request.into_inner();
         let address: Address = parse(&request.address)?;
         let credential = self.verify_proof(&caller, &transcript, &request, &address)?;
-        let has_secret = matches!(credential, Credential::Secret(_));
+        let has_secret = matches!(credential, PresentedCredential::Secret(_));
         if has_secret {
             self.refund_attempt(&caller);
         }
@@ -265,8 +265,8 @@ impl Join for JoinService {
     }
 }
 
-pub(super) fn caller<T>(request: &Request<T>) -> Caller {
-    request.extensions().get::<Caller>().expect("the listener adds the caller to each request").clone()
+pub(super) fn caller<T>(request: &Request<T>) -> RemotePeer {
+    request.extensions().get::<RemotePeer>().expect("the listener adds the caller to each request").clone()
 }
 
 pub(super) fn role_of(role: proto::Role) -> NodeRole {
@@ -297,7 +297,7 @@ impl From<Issued> for proto::Issued {
     }
 }
 
-fn encode(admission: Admission) -> Admitted {
+fn encode(admission: MemberAdmission) -> Admitted {
     let members = admission.members.members().map(|(node, member)| member.encode(node));
     Admitted {
         cluster: admission.cluster.to_string(),

@@ -1,6 +1,6 @@
 //! Decides what an uninitialised node does after probing the configured servers: join, bootstrap a cluster or retry.
 
-use blixard_model::types::{ClusterId, Server};
+use blixard_model::types::{ClusterId, ServerEntry};
 use blixard_sys::error_chain;
 
 use super::join::ProbeResult;
@@ -9,7 +9,7 @@ use super::join::ProbeResult;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BootstrapDecision {
     /// Join through one of these servers, tried in order.
-    Join(Vec<Server>),
+    Join(Vec<ServerEntry>),
     /// Bootstrap a cluster. No other node with the same server list ever makes this decision.
     Bootstrap,
     /// Retry later. The text says what is missing.
@@ -23,8 +23,8 @@ pub enum BootstrapDecision {
     one.0, one.1, other.0, other.1
 )]
 pub struct TwoClusters {
-    pub one: Box<(Server, ClusterId)>,
-    pub other: Box<(Server, ClusterId)>,
+    pub one: Box<(ServerEntry, ClusterId)>,
+    pub other: Box<(ServerEntry, ClusterId)>,
 }
 
 /// Decides from the probe results of all configured servers, in list order and including [`ProbeResult::Own`].
@@ -35,8 +35,8 @@ pub struct TwoClusters {
 ///
 /// # Errors
 /// [`TwoClusters`] if two servers are in different clusters. The operator must correct the list.
-pub fn decide(answers: &[(Server, ProbeResult)]) -> Result<BootstrapDecision, TwoClusters> {
-    let members: Vec<(&Server, ClusterId)> = answers
+pub fn decide(answers: &[(ServerEntry, ProbeResult)]) -> Result<BootstrapDecision, TwoClusters> {
+    let members: Vec<(&ServerEntry, ClusterId)> = answers
         .iter()
         .filter_map(|(server, answer)| match answer {
             ProbeResult::Member(cluster) => Some((server, *cluster)),
@@ -45,7 +45,7 @@ pub fn decide(answers: &[(Server, ProbeResult)]) -> Result<BootstrapDecision, Tw
         .collect();
     if let [one, rest @ ..] = members.as_slice() {
         if let Some(other) = rest.iter().find(|other| other.1 != one.1) {
-            let owned = |(server, cluster): (&Server, ClusterId)| Box::new((server.clone(), cluster));
+            let owned = |(server, cluster): (&ServerEntry, ClusterId)| Box::new((server.clone(), cluster));
             return Err(TwoClusters { one: owned(*one), other: owned(*other) });
         }
         return Ok(BootstrapDecision::Join(members.into_iter().map(|(server, _)| server.clone()).collect()));
@@ -96,11 +96,11 @@ mod tests {
         Unreachable,
     }
 
-    fn server(at: usize) -> Server {
+    fn server(at: usize) -> ServerEntry {
         format!("{}@192.168.1.{}:7420", NAMES[at], at + 1).parse().unwrap()
     }
 
-    fn answers(own: usize, seen: &[Seen]) -> Vec<(Server, ProbeResult)> {
+    fn answers(own: usize, seen: &[Seen]) -> Vec<(ServerEntry, ProbeResult)> {
         let answer = |(at, seen): (usize, &Seen)| {
             let answer = match seen {
                 _ if at == own => ProbeResult::Own,
@@ -150,7 +150,7 @@ mod tests {
     fn an_existing_cluster_is_joined_and_two_clusters_are_an_error() {
         for (own, seen) in every_view() {
             let others: Vec<(usize, Seen)> = seen.iter().copied().enumerate().filter(|(at, _)| *at != own).collect();
-            let members: Vec<Server> = others
+            let members: Vec<ServerEntry> = others
                 .iter()
                 .filter(|(_, seen)| matches!(seen, Seen::One | Seen::Two))
                 .map(|(at, _)| server(*at))

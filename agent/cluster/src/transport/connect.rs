@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{CLIENT_KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Tasks};
+use super::{CLIENT_KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, TaskGroup};
 use crate::pki::{PeerError, TlsError, refusal};
 
 /// Combined timeout for name resolution and the TCP and TLS handshakes.
@@ -27,7 +27,7 @@ const WINDOW_BYTES: u32 = 8 << 20;
 
 /// An error while connecting to an address.
 #[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
+pub enum PeerConnectError {
     #[error("cannot use this host's certificate to connect")]
     Own(#[source] TlsError),
     #[error("cannot connect to {address}")]
@@ -43,23 +43,23 @@ pub enum ConnectError {
 }
 
 /// Opens a TLS connection and checks that HTTP/2 was negotiated.
-pub async fn connect(address: &Address, config: Arc<ClientConfig>) -> Result<TlsStream<TcpStream>, ConnectError> {
+pub async fn connect(address: &Address, config: Arc<ClientConfig>) -> Result<TlsStream<TcpStream>, PeerConnectError> {
     let attempt = async {
-        let reach = |source| ConnectError::Reach { address: address.clone(), source };
+        let reach = |source| PeerConnectError::Reach { address: address.clone(), source };
         let tcp = TcpStream::connect(address.as_str()).await.map_err(reach)?;
         tcp.set_nodelay(true).map_err(reach)?;
         // The name is ignored: the certificate is verified by its URI, or by a later proof that is bound to it.
         let name = ServerName::try_from("blixard").expect("the constant is a valid DNS name");
         let tls = TlsConnector::from(config).connect(name, tcp).await.map_err(|source| match refusal(&source) {
-            Some(source) => ConnectError::OtherPeer { address: address.clone(), source },
-            None => ConnectError::Handshake { address: address.clone(), source },
+            Some(source) => PeerConnectError::OtherPeer { address: address.clone(), source },
+            None => PeerConnectError::Handshake { address: address.clone(), source },
         })?;
         if tls.get_ref().1.alpn_protocol() != Some(b"h2") {
-            return Err(ConnectError::OtherProtocol { address: address.clone() });
+            return Err(PeerConnectError::OtherProtocol { address: address.clone() });
         }
         Ok(tls)
     };
-    let timed_out = |_| ConnectError::TimedOut { address: address.clone() };
+    let timed_out = |_| PeerConnectError::TimedOut { address: address.clone() };
     tokio::time::timeout(CONNECT_TIMEOUT, attempt).await.map_err(timed_out)?
 }
 
@@ -129,7 +129,7 @@ impl LazyChannel {
 /// Returns whether a call that failed with `error` had a connection, and so may have reached the peer.
 pub fn had_connection(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
-    !causes.any(<dyn std::error::Error>::is::<ConnectError>)
+    !causes.any(<dyn std::error::Error>::is::<PeerConnectError>)
 }
 
 /// Runs HTTP/2 over `stream` without reconnecting, because checks and proofs are valid only for this connection.
@@ -139,13 +139,13 @@ pub async fn channel_over(stream: TlsStream<TcpStream>) -> Result<(Channel, Conn
         let stream = once.take().ok_or_else(|| std::io::Error::other("the connection was lost"));
         async { stream }
     });
-    let tasks = ConnectionGuard(Tasks::default());
+    let tasks = ConnectionGuard(TaskGroup::default());
     let channel = endpoint(tasks.0.clone()).connect_with_connector(connector).await?;
     Ok((channel, tasks))
 }
 
 /// Cancels the tasks of one connection when dropped.
-pub struct ConnectionGuard(Tasks);
+pub struct ConnectionGuard(TaskGroup);
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {

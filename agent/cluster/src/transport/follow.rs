@@ -14,7 +14,7 @@ use tonic::{Status, Streaming};
 
 use super::link::describe;
 use super::{MAX_ASSIGNMENT_BYTES, Member, MemberDirectory, Transport, agent_info, connect};
-use crate::pki::{Clock, ExpectedPeer, NodeIdentity, member_client};
+use crate::pki::{CertificateClock, ExpectedPeer, NodeIdentity, member_client};
 
 /// Timeout for the response to a beat.
 const BEAT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -112,7 +112,7 @@ async fn call_beat(channel: Option<Channel>, to: NodeId, agent: AgentInfo) -> Re
 }
 
 /// Sends a beat to whichever member is at `address`. Returns `None` if no member responds.
-async fn beat_at(address: &Address, identity: &NodeIdentity, clock: Clock) -> Option<Beat> {
+async fn beat_at(address: &Address, identity: &NodeIdentity, clock: CertificateClock) -> Option<Beat> {
     let mut config = member_client(identity, ExpectedPeer::AnyMember).ok()?;
     config.time_provider = Arc::new(clock);
     let stream = connect::connect(address, Arc::new(config)).await.ok()?;

@@ -33,13 +33,13 @@ pub fn random_nonzero() -> u64 {
 
 /// The values that a process sends at the start of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Hello {
+pub struct StreamHello {
     pub incarnation: u64,
     /// The token from the last challenge, or 0.
     pub token: u64,
 }
 
-/// The response to a [`Hello`].
+/// The response to a [`StreamHello`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IncarnationVerdict {
     /// The process is the node's current incarnation.
@@ -63,7 +63,7 @@ struct NodeIncarnations {
 
 impl Incarnations {
     /// Checks the process that opens a stream for `node`. A new node also evicts the entries of former members.
-    pub fn check(&self, node: NodeId, hello: Hello, is_member: impl Fn(NodeId) -> bool) -> IncarnationVerdict {
+    pub fn check(&self, node: NodeId, hello: StreamHello, is_member: impl Fn(NodeId) -> bool) -> IncarnationVerdict {
         let mut verdict = IncarnationVerdict::Current;
         self.0.send_if_modified(|nodes| {
             let Some(known) = nodes.get_mut(&node) else {
@@ -98,7 +98,7 @@ impl Incarnations {
 }
 
 impl NodeIncarnations {
-    fn check(&self, hello: Hello) -> IncarnationVerdict {
+    fn check(&self, hello: StreamHello) -> IncarnationVerdict {
         if hello.incarnation == self.current {
             IncarnationVerdict::Current
         } else if hello.token != self.token {
@@ -126,7 +126,7 @@ mod tests {
 
     /// Simulates a process that connects and responds to a challenge.
     fn connect(incarnations: &Incarnations, incarnation: u64) -> IncarnationVerdict {
-        let judge = |token| incarnations.check(NODE, Hello { incarnation, token }, |_| true);
+        let judge = |token| incarnations.check(NODE, StreamHello { incarnation, token }, |_| true);
         match judge(0) {
             IncarnationVerdict::Challenge(token) => judge(token),
             verdict => verdict,
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn a_delayed_hello_from_a_dead_process_changes_nothing() {
         let incarnations = Incarnations::default();
-        let late = |incarnation, token| incarnations.check(NODE, Hello { incarnation, token }, |_| true);
+        let late = |incarnation, token| incarnations.check(NODE, StreamHello { incarnation, token }, |_| true);
         assert_eq!(connect(&incarnations, 1), IncarnationVerdict::Current);
         let IncarnationVerdict::Challenge(token) = late(2, 0) else { panic!("expected a liveness challenge") };
         assert_eq!(connect(&incarnations, 2), IncarnationVerdict::Current);
@@ -167,7 +167,7 @@ mod tests {
             connect(&incarnations, 2);
         });
         let IncarnationVerdict::Challenge(token) = ended else { panic!("{ended:?}") };
-        let again = incarnations.check(NODE, Hello { incarnation: 1, token }, |_| true);
+        let again = incarnations.check(NODE, StreamHello { incarnation: 1, token }, |_| true);
         assert_eq!(again, IncarnationVerdict::Superseded, "the process answered the challenge, so it is alive");
     }
 
@@ -178,7 +178,7 @@ mod tests {
             connect(&incarnations, incarnation);
         }
         assert_eq!(incarnations.0.borrow()[&NODE].superseded.len(), MAX_SUPERSEDED);
-        incarnations.check(NodeId(2), Hello { incarnation: 1, token: 0 }, |node| node != NODE);
+        incarnations.check(NodeId(2), StreamHello { incarnation: 1, token: 0 }, |node| node != NODE);
         assert_eq!(incarnations.0.borrow().keys().collect::<Vec<_>>(), [&NodeId(2)]);
     }
 }

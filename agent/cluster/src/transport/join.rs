@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_model::types::{
-    ClusterEpoch, ClusterId, Hash, InvalidValue, Level, NodeId, NodeName, NodeRole, PublicKey, RaftId, Server,
+    ClusterEpoch, ClusterId, Hash, InvalidValue, Level, NodeId, NodeName, NodeRole, PublicKey, RaftId, ServerEntry,
     TrustAnchor,
 };
 use blixard_proto::peer as proto;
@@ -22,7 +22,7 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::Channel;
 
 use super::admission::{ADMIT_TIMEOUT, NONCE_BYTES, Transcript, encode_role, hash_of_names};
-use super::connect::{self, ConnectError, ConnectionGuard};
+use super::connect::{self, ConnectionGuard, PeerConnectError};
 use super::link::describe;
 use super::{Member, MemberDirectory, directory};
 use crate::pki::{
@@ -51,54 +51,54 @@ pub enum ProbeResult {
 #[derive(Debug, thiserror::Error)]
 pub enum HelloError {
     #[error(transparent)]
-    Connect(#[from] ConnectError),
+    Connect(#[from] PeerConnectError),
     #[error("the request to {server} timed out after {} s", HELLO_TIMEOUT.as_secs())]
-    TimedOut { server: Server },
+    TimedOut { server: ServerEntry },
     #[error("{server} rejected the request: {reason}")]
-    Call { server: Server, reason: String },
+    Call { server: ServerEntry, reason: String },
     #[error("{server} sent an invalid response: {what}")]
-    InvalidResponse { server: Server, what: String },
+    InvalidResponse { server: ServerEntry, what: String },
     #[error(
         "{server} did not prove knowledge of the cluster secret; cluster.secret_file must have the same content on \
          both hosts, including any byte-order mark or blanks, and after a rotation (if it does, the connection is \
          being intercepted)"
     )]
-    Secret { server: Server },
+    Secret { server: ServerEntry },
     #[error("{found} responded at the address of {server}; correct the address in cluster.servers")]
-    OtherName { server: Server, found: NodeName },
+    OtherName { server: ServerEntry, found: NodeName },
     #[error(
         "{server} has a different server list; cluster.servers must have the same names in the same order on all hosts"
     )]
-    OtherList { server: Server },
+    OtherList { server: ServerEntry },
 }
 
 /// An error while joining a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     #[error("cannot join through {server}")]
-    Hello { server: Server, source: Box<HelloError> },
+    Hello { server: ServerEntry, source: Box<HelloError> },
     #[error("cannot join through {server}: the server is not in a cluster")]
-    Uninitialised { server: Server },
+    Uninitialised { server: ServerEntry },
     #[error(
         "{key} belongs to cluster {own}, but {server} is in cluster {found}; use a value from the cluster that this \
          host should join, or correct cluster.servers"
     )]
-    OtherCluster { key: &'static str, server: Server, own: ClusterId, found: ClusterId },
+    OtherCluster { key: &'static str, server: ServerEntry, own: ClusterId, found: ClusterId },
     #[error("{server} refused to admit this host: {reason}")]
-    Refused { server: Server, reason: String },
+    Refused { server: ServerEntry, reason: String },
     #[error("the join request to {server} timed out; try again")]
-    TimedOut { server: Server },
+    TimedOut { server: ServerEntry },
     #[error("{server} sent an invalid response to the join request")]
-    InvalidResponse { server: Server, source: InvalidValue },
+    InvalidResponse { server: ServerEntry, source: InvalidValue },
     #[error("cannot use the identity that {server} issued")]
-    Identity { server: Server, source: IdentityError },
+    Identity { server: ServerEntry, source: IdentityError },
 }
 
 /// The parameters of a host's request to join.
 #[derive(Debug)]
 pub struct JoinParams {
     /// The host's name and advertised address.
-    pub own: Server,
+    pub own: ServerEntry,
     pub key: NodeKey,
     /// The cluster epoch in which the host was a member before, if any.
     pub previous_epoch: Option<ClusterEpoch>,
@@ -120,7 +120,11 @@ pub struct Joined {
 /// Probes all `servers` concurrently and returns the results in list order. Takes a few seconds at most.
 ///
 /// The server named `own` is this node and is not contacted.
-pub async fn probe_servers(servers: &[Server], secrets: &Secrets, own: &NodeName) -> Vec<(Server, ProbeResult)> {
+pub async fn probe_servers(
+    servers: &[ServerEntry],
+    secrets: &Secrets,
+    own: &NodeName,
+) -> Vec<(ServerEntry, ProbeResult)> {
     let list = hash_of_names(servers).to_string();
     let probes = servers.iter().map(|server| async {
         if server.name == *own {
@@ -144,7 +148,7 @@ pub async fn probe_servers(servers: &[Server], secrets: &Secrets, own: &NodeName
 /// # Errors
 /// No error leaves partial state on this host. After `TimedOut` the cluster may already have admitted the host; a retry
 /// with the same `key` gets the same node id.
-pub async fn join(server: &Server, secrets: &Secrets, params: &JoinParams) -> Result<Joined, JoinError> {
+pub async fn join(server: &ServerEntry, secrets: &Secrets, params: &JoinParams) -> Result<Joined, JoinError> {
     let hello_failed = |source| JoinError::Hello { server: server.clone(), source: Box::new(source) };
     let (session, secret) = authenticate_server(server, secrets, &params.own.name).await.map_err(hello_failed)?;
     let Some(cluster) = session.cluster else { return Err(JoinError::Uninitialised { server: server.clone() }) };
@@ -158,7 +162,7 @@ pub async fn join(server: &Server, secrets: &Secrets, params: &JoinParams) -> Re
 /// # Errors
 /// As [`join`].
 pub async fn join_declared(
-    server: &Server,
+    server: &ServerEntry,
     key: &HostKey,
     anchor: TrustAnchor,
     params: &JoinParams,
@@ -173,13 +177,13 @@ pub async fn join_declared(
 
 /// Maps `error` for a host that identifies its cluster by CA and did not find that cluster at `server`. `key` names the
 /// setting that selects the cluster.
-pub(super) fn not_found(server: &Server, key: &'static str, error: HelloError) -> JoinError {
+pub(super) fn not_found(server: &ServerEntry, key: &'static str, error: HelloError) -> JoinError {
     let server = server.clone();
     match error {
-        HelloError::Connect(ConnectError::OtherPeer { source: PeerError::NoNode, .. }) => {
+        HelloError::Connect(PeerConnectError::OtherPeer { source: PeerError::NoNode, .. }) => {
             JoinError::Uninitialised { server }
         }
-        HelloError::Connect(ConnectError::OtherPeer { source: PeerError::OtherCluster { found, own }, .. }) => {
+        HelloError::Connect(PeerConnectError::OtherPeer { source: PeerError::OtherCluster { found, own }, .. }) => {
             JoinError::OtherCluster { key, server, own, found }
         }
         error => JoinError::Hello { server, source: Box::new(error) },
@@ -192,7 +196,7 @@ impl Joined {
     /// # Errors
     /// The server refused, or its reply is invalid.
     pub(super) fn from_reply(
-        server: &Server,
+        server: &ServerEntry,
         cluster: ClusterId,
         key: &NodeKey,
         reply: AdmitReply,
@@ -225,7 +229,7 @@ struct HelloSession {
 
 impl HelloSession {
     /// Checks that the responding server has the expected name.
-    fn check_name(self, server: &Server) -> Result<Self, HelloError> {
+    fn check_name(self, server: &ServerEntry) -> Result<Self, HelloError> {
         let found = &self.transcript.server;
         if *found == server.name {
             Ok(self)
@@ -237,7 +241,7 @@ impl HelloSession {
     /// Requests admission to `cluster`. `prove` computes the proof from the transcript and the PKCS#10 request.
     async fn admit(
         mut self,
-        server: &Server,
+        server: &ServerEntry,
         cluster: ClusterId,
         params: &JoinParams,
         declared: Option<PublicKey>,
@@ -275,7 +279,7 @@ impl From<proto::Issued> for Issued {
 
 /// Sends Hello and verifies that the server proves one of `secrets`. Returns the session and that secret.
 async fn authenticate_server<'a>(
-    server: &Server,
+    server: &ServerEntry,
     secrets: &'a Secrets,
     own: &NodeName,
 ) -> Result<(HelloSession, &'a ClusterSecret), HelloError> {
@@ -288,7 +292,7 @@ async fn authenticate_server<'a>(
 
 /// Sends Hello to the address of `server`. Returns the session and the server's unverified proofs.
 async fn send_hello(
-    server: &Server,
+    server: &ServerEntry,
     own: &NodeName,
     client: ClientConfig,
 ) -> Result<(HelloSession, Vec<Vec<u8>>), HelloError> {
@@ -302,7 +306,7 @@ async fn send_hello(
 /// Performs the Hello exchange on an open connection. The transcript includes the certificate of that connection.
 async fn exchange_hello(
     stream: TlsStream<TcpStream>,
-    server: &Server,
+    server: &ServerEntry,
     own: &NodeName,
 ) -> Result<(HelloSession, Vec<Vec<u8>>), HelloError> {
     let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();

@@ -14,7 +14,7 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use blixard_core::driver::wire;
-use blixard_model::types::{Address, ClusterId, NodeId, RaftId, Server};
+use blixard_model::types::{Address, ClusterId, NodeId, RaftId, ServerEntry};
 use blixard_proto::peer as proto;
 use blixard_proto::peer::peer_client::PeerClient;
 use blixard_proto::peer::{RaftEnd, RaftFrame};
@@ -29,9 +29,9 @@ use tonic::transport::Channel;
 use tracing::{debug, error, info, warn};
 
 use super::connect::LazyChannel;
-use super::incarnations::Hello;
+use super::incarnations::StreamHello;
 use super::{
-    Inbound, MAX_MESSAGE_BYTES, Member, MemberDirectory, PeerEvent, ROTATION_GRACE_PERIOD, Shared, Tasks, connect,
+    Inbound, MAX_MESSAGE_BYTES, Member, MemberDirectory, PeerEvent, ROTATION_GRACE_PERIOD, Shared, TaskGroup, connect,
 };
 use crate::pki::{ExpectedPeer, NodeIdentity, member_client};
 
@@ -53,7 +53,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// This node's links, one to each other server.
 #[derive(Default)]
-pub struct Links(RwLock<Table>);
+pub struct PeerLinks(RwLock<Table>);
 
 #[derive(Default)]
 struct Table {
@@ -88,7 +88,7 @@ struct Queued {
     bytes: usize,
 }
 
-impl Links {
+impl PeerLinks {
     /// Queues each message on the link of its recipient. Returns the recipients whose messages did not fit.
     pub fn enqueue(&self, messages: Vec<Message>) -> BTreeSet<RaftId> {
         let table = self.0.read().expect("the lock is not poisoned");
@@ -253,14 +253,14 @@ fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc
     // Every server sends Raft messages, even if it is still replaying its log and its state does not list it as a
     // server yet.
     if let Some(raft) = shared.raft() {
-        let Server { name, address } = shared.own.clone();
+        let ServerEntry { name, address } = shared.own.clone();
         let sender = RaftSender {
             node,
             member: member.clone(),
             cluster: own.cluster,
             own: own.node,
             introduction: Member { name, address, raft: Some(raft) }.encode(own.node),
-            hello: Hello { incarnation: shared.incarnation, token: 0 },
+            hello: StreamHello { incarnation: shared.incarnation, token: 0 },
             channel: channel.acquire(),
             queue: waiting,
             state: state.clone(),
@@ -299,11 +299,11 @@ pub fn lazy_channel(
         let reached = reached.clone();
         async move {
             let own = own.expect("only a member opens a link");
-            let mut config = member_client(&own, ExpectedPeer::Node(node)).map_err(connect::ConnectError::Own)?;
+            let mut config = member_client(&own, ExpectedPeer::Node(node)).map_err(connect::PeerConnectError::Own)?;
             config.time_provider = Arc::new(clock);
             let (address, stream) = candidates.connect(node, &member, config).await?;
             reached(&address);
-            Ok::<_, connect::ConnectError>(TokioIo::new(stream))
+            Ok::<_, connect::PeerConnectError>(TokioIo::new(stream))
         }
     });
     LazyChannel::new(move || endpoint.connect_with_connector_lazy(connector.clone()))
@@ -312,7 +312,7 @@ pub fn lazy_channel(
 /// Executor for the tasks of a link's connections. The tasks are cancelled when the link is dropped.
 #[derive(Clone)]
 struct LinkTasks {
-    tasks: Tasks,
+    tasks: TaskGroup,
     gone: watch::Receiver<()>,
     /// The transport's runtime. Renewals and host reports share a connection with other calls, so it must not depend on
     /// the threads of whichever caller opens it: those may all be waiting for a disk.
@@ -340,7 +340,7 @@ struct RaftSender {
     cluster: ClusterId,
     own: NodeId,
     introduction: proto::Member,
-    hello: Hello,
+    hello: StreamHello,
     channel: Channel,
     queue: mpsc::Receiver<Queued>,
     state: Arc<LinkState>,
@@ -444,7 +444,7 @@ impl RaftSender {
     }
 
     fn hello(&self) -> RaftFrame {
-        let Hello { incarnation, token } = self.hello;
+        let StreamHello { incarnation, token } = self.hello;
         RaftFrame {
             cluster: self.cluster.to_string(),
             sender: self.own.0,

@@ -61,7 +61,7 @@ type ResponseFuture = BoxFuture<'static, Result<ApiResponse, Infallible>>;
 
 /// What is known about the remote end of a connection. Attached to each request.
 #[derive(Clone)]
-pub struct Caller {
+pub struct RemotePeer {
     pub remote: SocketAddr,
     /// The member named in the client certificate, if one was presented.
     pub peer: Option<NodeId>,
@@ -161,7 +161,7 @@ impl Listener {
             }
         };
 
-        let caller = Caller { remote, peer, leaf: tls.leaf, challenge: Arc::default() };
+        let caller = RemotePeer { remote, peer, leaf: tls.leaf, challenge: Arc::default() };
         let call_limit_reached = Arc::new(Notify::new());
         let connection = self.connection(TokioIo::new(stream), caller, call_limit_reached.clone());
         let must_close = async {
@@ -198,7 +198,7 @@ impl Listener {
     async fn connection(
         &self,
         stream: TokioIo<tokio_rustls::server::TlsStream<TcpStream>>,
-        caller: Caller,
+        caller: RemotePeer,
         call_limit_reached: Arc<Notify>,
     ) -> hyper::Result<()> {
         let is_member = caller.peer.is_some();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::driver::Position;
+use blixard_core::driver::LogPosition;
 use blixard_model::command::CommandResponse;
 use blixard_model::format;
 use blixard_model::types::{ClusterId, Level, NodeId, RaftId};
@@ -25,9 +25,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::heartbeat::{LeaseReplies, renew_leases};
-use super::incarnations::{Hello, IncarnationVerdict};
+use super::incarnations::{IncarnationVerdict, StreamHello};
 use super::link::describe;
-use super::listener::Caller;
+use super::listener::RemotePeer;
 use super::{
     ForwardError, MAX_COMMAND_BYTES, MAX_FRAME_BYTES, Member, PeerEvent, Refused, Shared, agent_info, connect,
     directory, frame, snapshot,
@@ -46,7 +46,7 @@ pub struct PeerService {
 impl PeerService {
     /// Returns the calling member, this node and their cluster.
     pub(super) fn authenticate<T>(&self, request: &Request<T>) -> Result<(NodeId, NodeId, ClusterId), Status> {
-        let caller = request.extensions().get::<Caller>().expect("the listener adds the caller to each request");
+        let caller = request.extensions().get::<RemotePeer>().expect("the listener adds the caller to each request");
         let identity = self.shared.identity.borrow().clone();
         match (caller.peer, identity) {
             (Some(peer), Some(identity)) => Ok((peer, identity.node, identity.cluster)),
@@ -147,7 +147,7 @@ impl PeerService {
             };
 
             if frame.introduction.is_some() {
-                let received = Hello { incarnation: frame.incarnation, token: frame.token };
+                let received = StreamHello { incarnation: frame.incarnation, token: frame.token };
                 if let Some(end) = self.check_incarnation(peer, received) {
                     return Ok(end);
                 }
@@ -167,7 +167,7 @@ impl PeerService {
     }
 
     /// Checks the incarnation in `hello`. Returns the final response if the stream must end.
-    fn check_incarnation(&self, peer: NodeId, hello: Hello) -> Option<RaftEnd> {
+    fn check_incarnation(&self, peer: NodeId, hello: StreamHello) -> Option<RaftEnd> {
         let directory = self.shared.directory.borrow().clone();
         let verdict = self.shared.incarnations.check(peer, hello, |node| directory.get(node).is_some());
         if verdict == IncarnationVerdict::Superseded {
@@ -178,7 +178,7 @@ impl PeerService {
     }
 
     /// Waits until another process replaces the sender of `hello`, and returns the final response for its stream.
-    async fn wait_for_successor(&self, peer: NodeId, hello: Option<Hello>) -> Option<RaftEnd> {
+    async fn wait_for_successor(&self, peer: NodeId, hello: Option<StreamHello>) -> Option<RaftEnd> {
         match hello {
             Some(hello) => end_of(self.shared.incarnations.wait_for_successor(peer, hello.incarnation).await),
             None => std::future::pending().await,
@@ -244,7 +244,7 @@ impl Peer for PeerService {
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         let (peer, own, _) = self.authenticate(&request)?;
         let SnapshotRequest { index, term, after } = request.into_inner();
-        let rows = self.shared.inbound.snapshot(peer, Position { index, term }).await;
+        let rows = self.shared.inbound.snapshot(peer, LogPosition { index, term }).await;
         let rows =
             rows.ok_or_else(|| Status::not_found(format!("host {own} does not offer this snapshot to host {peer}")))?;
         let (out, chunks) = mpsc::channel(snapshot::CHUNKS_AHEAD);

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use blixard_model::types::{Hash, Level, Server, Timestamp, TokenId};
+use blixard_model::types::{Hash, Level, ServerEntry, Timestamp, TokenId};
 use blixard_proto::peer::admit_reply::Result as Reply;
 use blixard_proto::peer::join_client::JoinClient;
 use blixard_proto::peer::{AdmitReply, RedeemRequest};
@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 use super::admission::{ADMIT_TIMEOUT, JoinService, caller, encode_role, parse, role_of};
 use super::join::{HELLO_TIMEOUT, HelloError, JoinError, JoinParams, Joined, MAX_ADMIT_REPLY_BYTES, not_found};
 use super::link::describe;
-use super::{Candidate, Credential, connect};
+use super::{Candidate, PresentedCredential, connect};
 use crate::pki::{JoinToken, joining_client};
 
 /// Joins the token's cluster through `server`.
@@ -26,7 +26,7 @@ use crate::pki::{JoinToken, joining_client};
 /// # Errors
 /// No error leaves partial state on this host. After `TimedOut` the token may be consumed; a retry with the same `key`
 /// gets the same node id.
-pub async fn redeem(server: &Server, token: &JoinToken, params: &JoinParams) -> Result<Joined, JoinError> {
+pub async fn redeem(server: &ServerEntry, token: &JoinToken, params: &JoinParams) -> Result<Joined, JoinError> {
     const SETTING: &str = "the token in cluster.token_file";
 
     let stream = connect::connect(&server.address, Arc::new(joining_client(token.anchor)))
@@ -69,7 +69,7 @@ impl JoinService {
         let role = role_of(request.role());
         let RedeemRequest { token, secret, expires, name, address, request, understands, was_in, .. } = request;
         let credential =
-            Credential::Token { id: TokenId(token), secret: Hash::of(&secret), expires: Timestamp(expires) };
+            PresentedCredential::Token { id: TokenId(token), secret: Hash::of(&secret), expires: Timestamp(expires) };
         let name = parse(&name)?;
         let address = parse(&address)?;
         let previous_epoch = was_in.as_deref().map(parse).transpose()?;

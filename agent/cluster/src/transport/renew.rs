@@ -13,9 +13,9 @@ use tonic::{Request, Response, Status};
 
 use super::Transport;
 use super::admission::{JoinService, caller};
-use super::connect::{self, ConnectError};
+use super::connect::{self, PeerConnectError};
 use super::link::describe;
-use crate::pki::{Clock, IdentityError, NodeIdentity, TlsError, renewing_client};
+use crate::pki::{CertificateClock, IdentityError, NodeIdentity, TlsError, renewing_client};
 
 /// Timeout for a server's response, excluding the time to connect.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ pub enum RenewError {
     #[error("cannot request a certificate")]
     Own(#[source] TlsError),
     #[error(transparent)]
-    Connect(ConnectError),
+    Connect(PeerConnectError),
     #[error("the request to {address} timed out after {} s", RENEW_TIMEOUT.as_secs())]
     TimedOut { address: Address },
     #[error("{address} rejected the certificate request: {reason}")]
@@ -76,7 +76,7 @@ pub async fn renew(
     identity: &NodeIdentity,
     request: &[u8],
     issuer: Hash,
-    clock: Clock,
+    clock: CertificateClock,
 ) -> Result<Vec<u8>, RenewError> {
     let mut config = renewing_client(identity).map_err(RenewError::Own)?;
     config.time_provider = Arc::new(clock);

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::driver::Position;
+use blixard_core::driver::LogPosition;
 use blixard_model::types::NodeId;
 use blixard_proto::peer::peer_client::PeerClient;
 use blixard_proto::peer::{SnapshotChunk, SnapshotRequest};
@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::link::describe;
-use super::{MAX_FRAME_BYTES, SnapshotError, SnapshotRows};
+use super::{MAX_FRAME_BYTES, SnapshotRows, SnapshotTransferError};
 
 /// Rate limit per snapshot transfer, so that the leader's other work takes priority.
 const BYTES_PER_SECOND: u32 = 256 << 20;
@@ -24,42 +24,48 @@ const BURST: Duration = Duration::from_millis(5);
 pub const CHUNKS_AHEAD: usize = 2;
 
 /// An incoming stream of snapshot rows.
-pub struct Chunks {
+pub struct SnapshotChunks {
     from: NodeId,
     stream: Streaming<SnapshotChunk>,
 }
 
-impl Chunks {
+impl SnapshotChunks {
     /// Returns the next chunk. Only its content shows whether it is the last.
     ///
     /// # Errors
     /// `Broken` when the stream ends.
-    pub async fn next(&mut self) -> Result<Vec<u8>, SnapshotError> {
+    pub async fn next(&mut self) -> Result<Vec<u8>, SnapshotTransferError> {
         let from = self.from;
         match self.stream.message().await {
             Ok(Some(chunk)) => Ok(chunk.rows),
-            Ok(None) => {
-                Err(SnapshotError::Broken { from, reason: "the stream closed before the last chunk".to_owned() })
-            }
+            Ok(None) => Err(SnapshotTransferError::Broken {
+                from,
+                reason: "the stream closed before the last chunk".to_owned(),
+            }),
             Err(status) => Err(refused(from, &status)),
         }
     }
 }
 
 /// Client side of the `Snapshot` RPC.
-pub async fn call(channel: Channel, from: NodeId, at: Position, after: Vec<u8>) -> Result<Chunks, SnapshotError> {
+pub async fn call(
+    channel: Channel,
+    from: NodeId,
+    at: LogPosition,
+    after: Vec<u8>,
+) -> Result<SnapshotChunks, SnapshotTransferError> {
     let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
     let request = SnapshotRequest { index: at.index, term: at.term, after };
     match client.snapshot(request).await {
-        Ok(reply) => Ok(Chunks { from, stream: reply.into_inner() }),
+        Ok(reply) => Ok(SnapshotChunks { from, stream: reply.into_inner() }),
         Err(status) => Err(refused(from, &status)),
     }
 }
 
-fn refused(from: NodeId, status: &Status) -> SnapshotError {
+fn refused(from: NodeId, status: &Status) -> SnapshotTransferError {
     match status.code() {
-        Code::NotFound => SnapshotError::Gone { from },
-        _ => SnapshotError::Broken { from, reason: describe(status) },
+        Code::NotFound => SnapshotTransferError::Gone { from },
+        _ => SnapshotTransferError::Broken { from, reason: describe(status) },
     }
 }
 

@@ -7,9 +7,9 @@ use tokio::sync::watch;
 
 /// A group of tasks that are cancelled together.
 #[derive(Clone, Default)]
-pub struct Tasks(pub(super) Arc<watch::Sender<bool>>);
+pub struct TaskGroup(pub(super) Arc<watch::Sender<bool>>);
 
-impl Tasks {
+impl TaskGroup {
     pub fn spawn(&self, task: impl Future + Send + 'static) {
         tokio::spawn(self.unless_closed(task).map(drop));
     }
@@ -38,7 +38,7 @@ impl Tasks {
     }
 }
 
-impl<F: Future + Send + 'static> hyper::rt::Executor<F> for Tasks {
+impl<F: Future + Send + 'static> hyper::rt::Executor<F> for TaskGroup {
     fn execute(&self, future: F) {
         self.spawn(future);
     }

@@ -15,7 +15,7 @@ const LOCK: &str = "lock";
 const MAX_PADDING_BYTES: u64 = 64 << 10;
 
 /// A directory of files.
-pub trait Disk {
+pub trait WalDirectory {
     type File: DiskFile;
 
     /// # Errors
@@ -112,7 +112,7 @@ impl WalDir {
     }
 }
 
-impl Disk for WalDir {
+impl WalDirectory for WalDir {
     type File = PaddedFile;
 
     fn names(&self) -> io::Result<Vec<String>> {

@@ -10,8 +10,8 @@
 //! covered bytes, so a frame is valid only where it was written. The frame header has its own checksum, which makes it
 //! cheap to scan every offset for a valid frame after a corrupt one.
 
-use blixard_core::driver::Position;
-use blixard_core::driver::wire::{self, DecodeError};
+use blixard_core::driver::LogPosition;
+use blixard_core::driver::wire::{self, WireError};
 use raft::eraftpb::{Entry, HardState};
 
 pub(super) const FORMAT: u32 = 1;
@@ -38,18 +38,18 @@ pub(super) struct Header {
     pub(super) sequence: u64,
     pub(super) salt: u64,
     /// The entry before the segment's first: the last entry of the log or of a snapshot when the segment was created.
-    pub(super) base: Position,
+    pub(super) base: LogPosition,
 }
 
 /// Why a segment is invalid.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Defect {
+pub(super) enum SegmentDefect {
     Foreign,
     NewerFormat { version: u32 },
     Damaged { offset: u64 },
 }
 
-pub(super) enum Item {
+pub(super) enum WalItem {
     Entry(Entry),
     HardState(HardState),
 }
@@ -65,18 +65,18 @@ impl Header {
         bytes
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, Defect> {
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, SegmentDefect> {
         if bytes.is_empty() {
-            return Err(Defect::Damaged { offset: 0 });
+            return Err(SegmentDefect::Damaged { offset: 0 });
         }
         if !bytes.starts_with(&MAGIC) {
-            return Err(Defect::Foreign);
+            return Err(SegmentDefect::Foreign);
         }
 
         match u32_at(bytes, MAGIC.len()) {
-            Some(FORMAT) => Self::decode_fields(bytes).ok_or(Defect::Damaged { offset: 0 }),
-            Some(version) if version > FORMAT => Err(Defect::NewerFormat { version }),
-            _ => Err(Defect::Damaged { offset: 0 }),
+            Some(FORMAT) => Self::decode_fields(bytes).ok_or(SegmentDefect::Damaged { offset: 0 }),
+            Some(version) if version > FORMAT => Err(SegmentDefect::NewerFormat { version }),
+            _ => Err(SegmentDefect::Damaged { offset: 0 }),
         }
     }
 
@@ -88,7 +88,7 @@ impl Header {
         }
 
         let field = |place: usize| u64_at(bytes, MAGIC.len() + 4 + 8 * place);
-        Some(Self { sequence: field(0)?, salt: field(1)?, base: Position { index: field(2)?, term: field(3)? } })
+        Some(Self { sequence: field(0)?, salt: field(1)?, base: LogPosition { index: field(2)?, term: field(3)? } })
     }
 
     /// Appends a frame to `bytes`, which holds the entire segment.
@@ -143,18 +143,18 @@ impl Header {
 }
 
 /// Decodes the items in a frame's body.
-pub(super) fn items(mut body: &[u8]) -> Result<Vec<Item>, DecodeError> {
+pub(super) fn items(mut body: &[u8]) -> Result<Vec<WalItem>, WireError> {
     let mut items = Vec::new();
     while !body.is_empty() {
         let item = body.first().zip(u32_at(body, 1)).and_then(|(kind, length)| {
             let (bytes, rest) = body[5..].split_at_checked(usize::try_from(length).ok()?)?;
             Some((*kind, bytes, rest))
         });
-        let (kind, bytes, rest) = item.ok_or(DecodeError::UnknownKind)?;
+        let (kind, bytes, rest) = item.ok_or(WireError::UnknownKind)?;
         items.push(match kind {
-            ENTRY => Item::Entry(wire::decode_entry(bytes)?),
-            HARD_STATE => Item::HardState(wire::decode_hard_state(bytes)?),
-            _ => return Err(DecodeError::UnknownKind),
+            ENTRY => WalItem::Entry(wire::decode_entry(bytes)?),
+            HARD_STATE => WalItem::HardState(wire::decode_hard_state(bytes)?),
+            _ => return Err(WireError::UnknownKind),
         });
         body = rest;
     }
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn a_frame_is_valid_only_in_its_own_segment_at_its_own_offset() {
-        let header = Header { sequence: 1, salt: 7, base: Position::default() };
+        let header = Header { sequence: 1, salt: 7, base: LogPosition::default() };
         let mut bytes = header.encode();
         assert_eq!((bytes.len(), Header::decode(&bytes)), (HEADER_BYTES, Ok(header)));
         header.append_frame(&mut bytes, &[], Some(&HardState { term: 3, vote: 1, commit: 0 }));

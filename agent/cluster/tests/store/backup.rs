@@ -3,13 +3,15 @@
 use std::ops::ControlFlow;
 
 use blixard_cluster::pki::Secrets;
-use blixard_cluster::store::{BackupError, BackupHeader, SEALED_FILES_SINCE, open_files, read_backup, write_backup};
+use blixard_cluster::store::{
+    BackupFileError, BackupHeader, SEALED_FILES_SINCE, open_files, read_backup, write_backup,
+};
 use blixard_model::types::{Level, Timestamp};
 
 use super::*;
 
 fn head() -> BackupHeader {
-    let position = Position { index: 50, term: 1 };
+    let position = LogPosition { index: 50, term: 1 };
     BackupHeader { level: Level(1), position, taken_at: Timestamp(7), by: "alpha".parse().unwrap() }
 }
 
@@ -17,7 +19,7 @@ fn head() -> BackupHeader {
 fn backed_up() -> (Rows, Vec<Vec<u8>>) {
     let place = TestDir::new();
     let mut store = place.create();
-    let rows: Vec<RowChange> = (0..200_u8).map(|key| put(Table::ALL[usize::from(key) % 12], key, 5000)).collect();
+    let rows: Vec<RowChange> = (0..200_u8).map(|key| put(StateTable::ALL[usize::from(key) % 12], key, 5000)).collect();
     store.commit(&rows, &at(50), committed(50)).unwrap();
     let reader = store.reader().unwrap().unwrap();
     let mut chunks = Vec::new();
@@ -29,7 +31,7 @@ fn backed_up() -> (Rows, Vec<Vec<u8>>) {
     (store.load().unwrap().rows, chunks)
 }
 
-fn read(bytes: &[u8]) -> Result<Rows, BackupError> {
+fn read(bytes: &[u8]) -> Result<Rows, BackupFileError> {
     let mut rows = Rows::default();
     let read = read_backup(bytes, |about| assert_eq!(*about, head()), |row| rows.extend([row]))?;
     assert_eq!(read, head());
@@ -47,9 +49,9 @@ fn a_backup_round_trips() {
 fn saved_files_are_sealed_or_left_out() {
     let place = TestDir::new();
     let mut store = place.create();
-    let saved = put(Table::Files, 7, 500);
+    let saved = put(StateTable::Files, 7, 500);
     let plain = saved.value.clone().unwrap().to_vec();
-    store.commit(&[put(Table::Vms, 1, 20), saved], &at(50), committed(50)).unwrap();
+    store.commit(&[put(StateTable::Vms, 1, 20), saved], &at(50), committed(50)).unwrap();
     let reader = store.reader().unwrap().unwrap();
     let [secrets, other] = [1, 2].map(|byte| {
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -89,7 +91,7 @@ fn a_truncated_backup_is_rejected_at_any_length() {
     }
     for end in ends {
         let refused = read(&intact[..end]).unwrap_err();
-        assert!(matches!(refused, BackupError::Truncated | BackupError::Foreign), "{end}: {refused}");
+        assert!(matches!(refused, BackupFileError::Truncated | BackupFileError::Foreign), "{end}: {refused}");
     }
 }
 
@@ -107,10 +109,10 @@ fn a_corrupt_reordered_or_extended_backup_is_rejected() {
     let mut order: Vec<usize> = (0..=last).collect();
     order.swap(1, 2);
     let swapped = read(&of(&order)).unwrap_err();
-    assert!(matches!(swapped, BackupError::Damaged { .. }), "intact records in the wrong order: {swapped}");
+    assert!(matches!(swapped, BackupFileError::Damaged { .. }), "intact records in the wrong order: {swapped}");
     order.remove(2);
-    assert!(matches!(read(&of(&order)), Err(BackupError::Damaged { .. })), "a record is missing");
-    assert!(matches!(read(&[&intact[..], b"x"].concat()), Err(BackupError::Damaged { .. })));
+    assert!(matches!(read(&of(&order)), Err(BackupFileError::Damaged { .. })), "a record is missing");
+    assert!(matches!(read(&[&intact[..], b"x"].concat()), Err(BackupFileError::Damaged { .. })));
 }
 
 #[test]
@@ -119,15 +121,15 @@ fn a_newer_backup_is_distinguished_from_a_foreign_file() {
     let mut newer = chunks.concat();
     newer[15] = 2;
     let refused = read(&newer).unwrap_err();
-    assert!(matches!(refused, BackupError::OtherFormat { version: 2 }), "{refused}");
+    assert!(matches!(refused, BackupFileError::OtherFormat { version: 2 }), "{refused}");
     assert!(refused.to_string().contains(NEWER_AGENT_HINT), "{refused}");
     let unknown_table = postcard::to_vec(&(vec![(99_u8, vec![1_u8], vec![1_u8])], Some(1_u64))).unwrap();
     let refused = read(&[&chunks[0][..], &record(&unknown_table)].concat()).unwrap_err();
     assert!(
-        matches!(refused, BackupError::Newer { .. }) && refused.to_string().contains(NEWER_AGENT_HINT),
+        matches!(refused, BackupFileError::Newer { .. }) && refused.to_string().contains(NEWER_AGENT_HINT),
         "{refused}"
     );
     for other in [&b"redb\x1a\x0a\xa9\x0d\x0a"[..], b"", b"blixard snapshot\n"] {
-        assert!(matches!(read(other), Err(BackupError::Foreign)));
+        assert!(matches!(read(other), Err(BackupFileError::Foreign)));
     }
 }

@@ -10,12 +10,12 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use blixard_cluster::store::{ChunkError, FsStoreDir, IncomingSnapshot, Store, StoreError, rows_of};
+use blixard_cluster::store::{ChunkError, FsStoreDir, IncomingSnapshot, StateStore, StoreError, rows_of};
 use blixard_cluster::wal::{Replay, Wal};
 use blixard_core::driver::{
-    Checkpoint, CommitOnDisk, Content, Driver, Membership, Position, Recovered, Settings, Write,
+    Checkpoint, CommitOnDisk, Driver, DriverSettings, EntryContent, LogPosition, Membership, Recovered, WalWrite,
 };
-use blixard_core::state::{RowChange, Table};
+use blixard_core::state::{RowChange, StateTable};
 use blixard_model::NEWER_AGENT_HINT;
 use blixard_model::types::RaftId;
 use raft::eraftpb::HardState;
@@ -30,10 +30,10 @@ fn seeds(default: u32) -> u32 {
 type Loaded = blixard_cluster::store::Loaded<Rows>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct Rows(BTreeSet<(Table, Vec<u8>, Vec<u8>)>);
+struct Rows(BTreeSet<(StateTable, Vec<u8>, Vec<u8>)>);
 
-impl<'a> Extend<(Table, &'a [u8], &'a [u8])> for Rows {
-    fn extend<T: IntoIterator<Item = (Table, &'a [u8], &'a [u8])>>(&mut self, rows: T) {
+impl<'a> Extend<(StateTable, &'a [u8], &'a [u8])> for Rows {
+    fn extend<T: IntoIterator<Item = (StateTable, &'a [u8], &'a [u8])>>(&mut self, rows: T) {
         self.0.extend(rows.into_iter().map(|(table, key, value)| (table, key.to_vec(), value.to_vec())));
     }
 }
@@ -51,8 +51,8 @@ impl TestDir {
         self.directory.path().join("state.redb")
     }
 
-    fn create(&self) -> Store {
-        Store::create(&self.path()).unwrap()
+    fn create(&self) -> StateStore {
+        StateStore::create(&self.path()).unwrap()
     }
 
     /// Creates, fills and closes a store, and returns its contents.
@@ -64,14 +64,14 @@ impl TestDir {
     }
 
     /// Opens a copy of the store as it would be found if the process were killed now.
-    fn killed(&self) -> Store {
+    fn killed(&self) -> StateStore {
         let copy = self.directory.path().join("copy.redb");
         fs::copy(self.path(), &copy).unwrap();
         match fs::copy(snapshot_of(&self.path()), snapshot_of(&copy)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             copied => _ = copied.unwrap(),
         }
-        Store::open(&copy).unwrap().unwrap()
+        StateStore::open(&copy).unwrap().unwrap()
     }
 }
 
@@ -89,18 +89,18 @@ fn committed(index: u64) -> CommitOnDisk {
 }
 
 fn at(index: u64) -> Checkpoint {
-    Checkpoint { position: Position { index, term: 1 }, membership: Membership::bootstrapped_by(RaftId(1)) }
+    Checkpoint { position: LogPosition { index, term: 1 }, membership: Membership::bootstrapped_by(RaftId(1)) }
 }
 
 fn many_rows() -> Vec<RowChange> {
-    (0..200_u8).map(|key| put(Table::ALL[usize::from(key) % Table::ALL.len()], key, 100)).collect()
+    (0..200_u8).map(|key| put(StateTable::ALL[usize::from(key) % StateTable::ALL.len()], key, 100)).collect()
 }
 
-fn put(table: Table, key: u8, size: usize) -> RowChange {
+fn put(table: StateTable, key: u8, size: usize) -> RowChange {
     RowChange { table, key: vec![key], value: Some(vec![key; size].into()) }
 }
 
-fn row(table: Table, key: u8) -> (Table, Vec<u8>, Vec<u8>) {
+fn row(table: StateTable, key: u8) -> (StateTable, Vec<u8>, Vec<u8>) {
     (table, vec![key], vec![key; 3])
 }
 
@@ -111,7 +111,7 @@ fn record(bytes: &[u8]) -> Vec<u8> {
 }
 
 fn open_error(path: &Path) -> StoreError {
-    Store::open(path).err().expect("opening fails")
+    StateStore::open(path).err().expect("opening fails")
 }
 
 #[test]
@@ -120,12 +120,17 @@ fn rows_checkpoint_and_identity_round_trip() {
     let mut store = dir.create();
     assert_eq!(store.load().unwrap(), Loaded::default());
     store.set_identity(b"alpha").unwrap();
-    let changes = [put(Table::Vms, 1, 3), put(Table::Nodes, 2, 3), put(Table::Vms, 3, 3), put(Table::Vms, 1, 3)];
+    let changes = [
+        put(StateTable::Vms, 1, 3),
+        put(StateTable::Nodes, 2, 3),
+        put(StateTable::Vms, 3, 3),
+        put(StateTable::Vms, 1, 3),
+    ];
     store.commit(&changes, &at(7), committed(7)).unwrap();
-    let removal = RowChange { table: Table::Vms, key: vec![3], value: None };
+    let removal = RowChange { table: StateTable::Vms, key: vec![3], value: None };
     store.commit(&[removal], &at(8), committed(8)).unwrap();
     let expected = Loaded {
-        rows: Rows([row(Table::Nodes, 2), row(Table::Vms, 1)].into()),
+        rows: Rows([row(StateTable::Nodes, 2), row(StateTable::Vms, 1)].into()),
         checkpoint: at(8),
         installed: false,
         identity: Some(b"alpha".to_vec()),
@@ -133,15 +138,15 @@ fn rows_checkpoint_and_identity_round_trip() {
     assert_eq!(store.load().unwrap(), expected);
     assert_eq!(dir.killed().load().unwrap(), expected);
     drop(store);
-    assert_eq!(Store::open(&dir.path()).unwrap().unwrap().load().unwrap(), expected);
+    assert_eq!(StateStore::open(&dir.path()).unwrap().unwrap().load().unwrap(), expected);
 }
 
 #[test]
 fn a_missing_store_is_none_and_an_existing_one_is_never_overwritten() {
     let dir = TestDir::new();
-    assert!(Store::open(&dir.path()).unwrap().is_none());
+    assert!(StateStore::open(&dir.path()).unwrap().is_none());
     drop(dir.create());
-    assert!(matches!(Store::create(&dir.path()), Err(StoreError::CreateOverExisting { .. })));
+    assert!(matches!(StateStore::create(&dir.path()), Err(StoreError::CreateOverExisting { .. })));
     let names = fs::read_dir(dir.directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
     assert!(names.into_iter().all(|name| name != "state.redb.unfinished"));
 }
@@ -150,7 +155,7 @@ fn a_missing_store_is_none_and_an_existing_one_is_never_overwritten() {
 fn an_interrupted_creation_is_redone() {
     let dir = TestDir::new();
     fs::write(dir.directory.path().join("state.redb.unfinished"), "half of it").unwrap();
-    assert!(Store::open(&dir.path()).unwrap().is_none());
+    assert!(StateStore::open(&dir.path()).unwrap().is_none());
     assert_eq!(dir.create().load().unwrap(), Loaded::default());
 }
 
@@ -158,15 +163,15 @@ fn an_interrupted_creation_is_redone() {
 fn a_checkpoint_ahead_of_the_log_is_refused_and_writes_nothing() {
     let dir = TestDir::new();
     let mut store = dir.create();
-    let ahead = store.commit(&[put(Table::Vms, 1, 3)], &at(5), committed(4));
+    let ahead = store.commit(&[put(StateTable::Vms, 1, 3)], &at(5), committed(4));
     assert!(matches!(ahead, Err(StoreError::AheadOfLog { applied: 5, commit: 4 })));
     assert_eq!(dir.killed().load().unwrap(), Loaded::default());
-    store.commit(&[put(Table::Vms, 1, 3)], &at(5), committed(5)).unwrap();
+    store.commit(&[put(StateTable::Vms, 1, 3)], &at(5), committed(5)).unwrap();
     assert_eq!(dir.killed().checkpoint(), &at(5));
 }
 
 /// Transfers `from` to an incoming snapshot at `path`, in chunks of `bytes`. Also returns the transferred rows.
-fn copied(from: &Store, path: &Path, bytes: usize) -> (IncomingSnapshot, Rows) {
+fn copied(from: &StateStore, path: &Path, bytes: usize) -> (IncomingSnapshot, Rows) {
     let reader = from.reader().unwrap().unwrap();
     let mut incoming = IncomingSnapshot::begin(FsStoreDir::new(path), reader.checkpoint().clone()).unwrap();
     let mut passed = Rows::default();
@@ -186,11 +191,11 @@ fn a_snapshot_replaces_the_store_atomically_and_keeps_the_identity() {
     let from = TestDir::new();
     let to = TestDir::new();
     let expected = from.fill();
-    let source = Store::open(&from.path()).unwrap().unwrap();
+    let source = StateStore::open(&from.path()).unwrap().unwrap();
     for bytes in [1, 1_000, 1 << 20] {
-        let mut store = Store::open(&to.path()).unwrap().unwrap_or_else(|| to.create());
+        let mut store = StateStore::open(&to.path()).unwrap().unwrap_or_else(|| to.create());
         store.set_identity(b"beta").unwrap();
-        store.commit(&[put(Table::Held, 255, 3)], &at(9), committed(9)).unwrap();
+        store.commit(&[put(StateTable::Held, 255, 3)], &at(9), committed(9)).unwrap();
         let (incoming, passed) = copied(&source, &to.path(), bytes);
         assert_eq!(passed, expected.rows);
         assert_eq!(to.killed().checkpoint(), &at(9), "nothing changes before the snapshot is installed");
@@ -199,10 +204,10 @@ fn a_snapshot_replaces_the_store_atomically_and_keeps_the_identity() {
         assert_eq!(store.load().unwrap(), installed);
         assert_eq!(to.killed().load().unwrap(), installed, "the snapshot is on disk");
         assert!(store.reader().unwrap().is_none(), "the snapshot's rows are not in the tables yet");
-        store.commit(&[put(Table::Held, 254, 3)], &at(51), committed(51)).unwrap();
+        store.commit(&[put(StateTable::Held, 254, 3)], &at(51), committed(51)).unwrap();
         installed.installed = false;
         installed.checkpoint = at(51);
-        installed.rows.0.insert(row(Table::Held, 254));
+        installed.rows.0.insert(row(StateTable::Held, 254));
         assert_eq!(to.killed().load().unwrap(), installed, "the log has been reset");
         assert_eq!(copied(&store, &to.path(), bytes).1, installed.rows, "the rows can be served to peers");
         assert!(!snapshot_of(&to.path()).exists());
@@ -216,7 +221,7 @@ fn a_reader_is_isolated_from_later_commits() {
     let from = TestDir::new();
     let to = TestDir::new();
     let expected = from.fill();
-    let mut source = Store::open(&from.path()).unwrap().unwrap();
+    let mut source = StateStore::open(&from.path()).unwrap().unwrap();
     let mut store = to.create();
     let reader = source.reader().unwrap().unwrap();
     let mut incoming = IncomingSnapshot::begin(FsStoreDir::new(&to.path()), reader.checkpoint().clone()).unwrap();
@@ -236,7 +241,7 @@ fn a_reader_is_isolated_from_later_commits() {
 fn the_row_hash_is_stable_across_releases() {
     let dir = TestDir::new();
     let mut store = dir.create();
-    let rows: Vec<RowChange> = (0..250).map(|key| put(Table::Vms, key, 4_000)).collect();
+    let rows: Vec<RowChange> = (0..250).map(|key| put(StateTable::Vms, key, 4_000)).collect();
     store.commit(&rows, &at(7), committed(7)).unwrap();
     let hash = store.reader().unwrap().unwrap().hash().unwrap();
     assert_eq!(hash.to_string(), "211ea7aa6129618a875568453123b51afa5a44f42d2ba20a43262e8db838074f");
@@ -247,7 +252,7 @@ fn an_incomplete_or_undecodable_snapshot_is_rejected() {
     let from = TestDir::new();
     let to = TestDir::new();
     from.fill();
-    let source = Store::open(&from.path()).unwrap().unwrap();
+    let source = StateStore::open(&from.path()).unwrap().unwrap();
     let reader = source.reader().unwrap().unwrap();
     let mut incoming = IncomingSnapshot::begin(FsStoreDir::new(&to.path()), reader.checkpoint().clone()).unwrap();
     let (_, next) = reader.chunk(&[], 5_000).unwrap();
@@ -266,7 +271,7 @@ fn a_second_agent_cannot_open_the_store() {
     let store = dir.create();
     assert!(matches!(open_error(&dir.path()), StoreError::Locked { .. }));
     drop(store);
-    assert!(Store::open(&dir.path()).unwrap().is_some());
+    assert!(StateStore::open(&dir.path()).unwrap().is_some());
 }
 
 #[test]
@@ -319,7 +324,7 @@ fn a_flipped_byte_is_detected_or_harmless() {
         let mut bytes = intact.clone();
         bytes[offset] ^= 0x55;
         fs::write(dir.path(), bytes).unwrap();
-        match Store::open(&dir.path()) {
+        match StateStore::open(&dir.path()) {
             Ok(store) => assert_eq!(store.unwrap().load().unwrap(), expected, "byte {offset}"),
             Err(error) => {
                 assert!(error.to_string().contains("state.redb"), "byte {offset}: {error}");
@@ -336,11 +341,11 @@ fn a_directory_that_cannot_be_written_is_an_error_that_names_the_store() {
     let file = dir.directory.path().join("a file");
     fs::write(&file, "").unwrap();
     let path = file.join("state.redb");
-    let error = Store::create(&path).err().unwrap();
+    let error = StateStore::create(&path).err().unwrap();
     assert!(matches!(error, StoreError::Create { .. }) && error.to_string().contains("a file/state.redb"), "{error}");
     assert!(matches!(open_error(&path), StoreError::Open { .. }));
     let missing = dir.directory.path().join("missing/state.redb");
-    assert!(matches!(Store::create(&missing), Err(StoreError::Create { .. })));
+    assert!(matches!(StateStore::create(&missing), Err(StoreError::Create { .. })));
 }
 
 const ALONE: RaftId = RaftId(1);
@@ -349,13 +354,13 @@ const ALONE: RaftId = RaftId(1);
 fn process_ready(driver: &mut Driver, log: &mut Wal) -> Vec<RowChange> {
     let mut rows = Vec::new();
     while let Some(turn) = driver.next_batch() {
-        if let Some(durable) = Write::write_all(turn.write.into_iter().collect(), log).unwrap() {
+        if let Some(durable) = WalWrite::write_all(turn.write.into_iter().collect(), log).unwrap() {
             assert!(driver.persisted(durable).is_empty(), "there are no peers");
         }
         for entry in turn.committed {
             driver.applied(entry.position.index);
-            if let Content::Command(key) = entry.content {
-                rows.push(RowChange { table: Table::Tasks, key, value: Some([].into()) });
+            if let EntryContent::Command(key) = entry.content {
+                rows.push(RowChange { table: StateTable::Tasks, key, value: Some([].into()) });
             }
         }
     }
@@ -367,16 +372,17 @@ fn a_repeatedly_killed_server_keeps_all_acknowledged_entries() {
     let directory = tempfile::tempdir().unwrap();
     let logs = directory.path().join("log");
     let path = directory.path().join("state.redb");
-    drop(Store::create(&path).unwrap());
+    drop(StateStore::create(&path).unwrap());
     let mut expected = 0_u32;
     for boot in 0..10 {
         let (mut log, Replay { base, entries, hard_state }) = Wal::open(&logs).unwrap();
-        let mut store = Store::open(&path).unwrap().unwrap();
+        let mut store = StateStore::open(&path).unwrap().unwrap();
         let Loaded { checkpoint, rows, .. } = store.load().unwrap();
         let applied = checkpoint.position.index;
         let recovered =
             Recovered { base, entries, hard_state, membership: Membership::bootstrapped_by(ALONE), applied };
-        let mut driver = Driver::new(Settings { cache_bytes: 0, ..Settings::new(ALONE, boot) }, recovered).unwrap();
+        let mut driver =
+            Driver::new(DriverSettings { cache_bytes: 0, ..DriverSettings::new(ALONE, boot) }, recovered).unwrap();
         driver.campaign_if_sole_voter();
         let mut changes = process_ready(&mut driver, &mut log);
         let replayed = changes.iter().map(|change| &change.key);
@@ -387,11 +393,11 @@ fn a_repeatedly_killed_server_keeps_all_acknowledged_entries() {
             changes.extend(process_ready(&mut driver, &mut log));
             if number % 50 == 0 {
                 let record = driver.record_commit();
-                let durable = Write::write_all(vec![record], &mut log).unwrap().unwrap();
+                let durable = WalWrite::write_all(vec![record], &mut log).unwrap().unwrap();
                 let commit = durable.commit();
                 let _ = driver.persisted(durable);
                 let status = driver.status();
-                let position = Position { index: status.applied, term: status.term };
+                let position = LogPosition { index: status.applied, term: status.term };
                 let checkpoint = Checkpoint { position, membership: status.membership };
                 store.commit(&changes, &checkpoint, commit).unwrap();
                 changes.clear();

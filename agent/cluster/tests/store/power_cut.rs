@@ -3,11 +3,13 @@
 
 use std::sync::LazyLock;
 
-use blixard_cluster::store::Store;
+use blixard_cluster::store::StateStore;
 use blixard_cluster::wal::Wal;
-use blixard_core::driver::{Checkpoint, Content, Driver, Membership, Position, Recovered, Settings, Write};
-use blixard_core::state::{RowChange, State, StateLoader, Table};
-use blixard_model::command::{Command, Entry, NewNode};
+use blixard_core::driver::{
+    Checkpoint, Driver, DriverSettings, EntryContent, LogPosition, Membership, Recovered, WalWrite,
+};
+use blixard_core::state::{RowChange, State, StateLoader, StateTable};
+use blixard_model::command::{Command, LogEntry, NewNode};
 use blixard_model::manifest::VmSpec;
 use blixard_model::types::{ClusterId, Hash, Hypervisor, Level, RaftId, Term, Timestamp};
 use blixard_testkit::faulty_disk::FaultyDisk;
@@ -33,9 +35,9 @@ pub struct Machine {
 pub struct Server {
     driver: Driver,
     log: Wal<FaultyDisk>,
-    store: Store<FaultyStoreDir>,
+    store: StateStore<FaultyStoreDir>,
     pub state: State,
-    applied: Position,
+    applied: LogPosition,
     pending: Vec<RowChange>,
     checkpointed: u64,
 }
@@ -48,7 +50,7 @@ impl Machine {
     fn new() -> Self {
         let power = FaultyDisk::default();
         let place = FaultyStoreDir::new(&power);
-        Store::create_in(place.clone()).unwrap();
+        StateStore::create_in(place.clone()).unwrap();
         Self { power, place }
     }
 
@@ -61,7 +63,7 @@ impl Machine {
     /// Starts the server as the agent does.
     pub fn start(&self) -> Result<Server, String> {
         let (mut log, mut replay) = Wal::open_on(self.power.clone(), SEGMENT).map_err(error_message)?;
-        let store = Store::open_in(self.place.clone()).map_err(error_message)?.expect("the store was created");
+        let store = StateStore::open_in(self.place.clone()).map_err(error_message)?.expect("the store was created");
         let loaded = store.load::<StateLoader>().map_err(error_message)?;
         if loaded.installed {
             log.restart_after_snapshot(&mut replay, loaded.checkpoint.position).map_err(error_message)?;
@@ -75,7 +77,7 @@ impl Machine {
             membership: if founded { Membership::bootstrapped_by(SERVER) } else { loaded.checkpoint.membership },
             applied: applied.index,
         };
-        let settings = Settings { cache_bytes: 500, max_cache_bytes: 500, ..Settings::new(SERVER, 7) };
+        let settings = DriverSettings { cache_bytes: 500, max_cache_bytes: 500, ..DriverSettings::new(SERVER, 7) };
         let mut server = Server {
             driver: Driver::new(settings, recovered).map_err(error_message)?,
             log,
@@ -98,8 +100,8 @@ impl Server {
             while let Some(turn) = self.driver.next_batch() {
                 writes.extend(turn.write);
                 for entry in turn.committed {
-                    if let Content::Command(bytes) = &entry.content {
-                        let entry_of = Entry::decode(bytes).unwrap();
+                    if let EntryContent::Command(bytes) = &entry.content {
+                        let entry_of = LogEntry::decode(bytes).unwrap();
                         let outcome = self.state.apply(entry.position.index, Term(entry.position.term), &entry_of);
                         assert!(outcome.answer.reply.refusal().is_none(), "{:?}", outcome.answer);
                         self.pending.extend(outcome.changes);
@@ -108,7 +110,9 @@ impl Server {
                     self.driver.applied(entry.position.index);
                 }
             }
-            let Some(durable) = Write::write_all(writes, &mut self.log).map_err(error_message)? else { return Ok(()) };
+            let Some(durable) = WalWrite::write_all(writes, &mut self.log).map_err(error_message)? else {
+                return Ok(());
+            };
             let _ = self.driver.persisted(durable);
         }
     }
@@ -124,7 +128,7 @@ impl Server {
     fn checkpoint(&mut self) -> Result<(), String> {
         let checkpoint = Checkpoint { position: self.applied, membership: self.driver.membership() };
         let record = self.driver.record_commit();
-        let durable = Write::write_all(vec![record], &mut self.log)
+        let durable = WalWrite::write_all(vec![record], &mut self.log)
             .map_err(error_message)?
             .expect("the checkpoint is a single write");
         let commit = durable.commit();
@@ -156,7 +160,7 @@ fn error_message(error: impl std::error::Error + 'static) -> String {
 }
 
 /// Returns the command with this number. Command 0 bootstraps the cluster.
-fn command(number: u64) -> Entry {
+fn command(number: u64) -> LogEntry {
     let command = match number {
         0 => Command::Bootstrap {
             cluster: ClusterId::from_bytes([7; 16]),
@@ -189,12 +193,12 @@ fn command(number: u64) -> Entry {
         },
     };
     let decided_in = if number == 0 && command.is_decision() { Some(Term(1)) } else { None };
-    Entry { at: Timestamp(number), decided_in, request: None, command }
+    LogEntry { at: Timestamp(number), decided_in, request: None, command }
 }
 
 /// Returns a state's rows without the event values, whose log indexes depend on the number of elections.
 pub fn rows(state: &State) -> Vec<RowChange> {
-    let row = |row: RowChange| if row.table == Table::Events { RowChange { value: None, ..row } } else { row };
+    let row = |row: RowChange| if row.table == StateTable::Events { RowChange { value: None, ..row } } else { row };
     state.all_rows().into_iter().map(row).collect()
 }
 

@@ -3,10 +3,10 @@
 
 use std::fs;
 
-use blixard_cluster::store::{FsStoreDir, IncomingSnapshot, Store, StoreError};
+use blixard_cluster::store::{FsStoreDir, IncomingSnapshot, StateStore, StoreError};
 use blixard_cluster::wal::{Replay, Wal};
-use blixard_core::driver::{Checkpoint, Driver, LogStore as _, Membership, Position, Recovered, Settings};
-use blixard_core::state::{RowChange, Table};
+use blixard_core::driver::{Checkpoint, Driver, DriverSettings, LogPosition, LogStore as _, Membership, Recovered};
+use blixard_core::state::{RowChange, StateTable};
 use blixard_model::NEWER_AGENT_HINT;
 use blixard_model::types::RaftId;
 use blixard_testkit::faulty_disk::{Fault, FaultyDisk};
@@ -21,10 +21,10 @@ fn overtaken() -> (TestDir, Loaded) {
     let from = TestDir::new();
     let to = TestDir::new();
     let expected = Loaded { installed: true, identity: Some(b"beta".to_vec()), ..from.fill() };
-    let source = Store::open(&from.path()).unwrap().unwrap();
+    let source = StateStore::open(&from.path()).unwrap().unwrap();
     let mut store = to.create();
     store.set_identity(b"beta").unwrap();
-    store.commit(&[put(Table::Held, 255, 3)], &at(9), committed(9)).unwrap();
+    store.commit(&[put(StateTable::Held, 255, 3)], &at(9), committed(9)).unwrap();
     let (incoming, _) = copied(&source, &to.path(), 1_000);
     store.install(incoming).unwrap();
     (to, expected)
@@ -37,23 +37,23 @@ fn an_incomplete_snapshot_is_ignored_and_removed_at_startup() {
     for name in &names {
         fs::write(name, "half of it").unwrap();
     }
-    Store::remove_unfinished(&FsStoreDir::new(&dir.path())).unwrap();
+    StateStore::remove_unfinished(&FsStoreDir::new(&dir.path())).unwrap();
     assert!(!names.iter().any(|name| name.exists()));
-    assert_eq!(Store::open(&dir.path()).unwrap().unwrap().load().unwrap(), expected);
+    assert_eq!(StateStore::open(&dir.path()).unwrap().unwrap().load().unwrap(), expected);
 }
 
 #[test]
 fn a_snapshot_already_loaded_into_the_tables_is_ignored() {
     let (dir, _) = overtaken();
     let snapshot = fs::read(snapshot_of(&dir.path())).unwrap();
-    let mut store = Store::open(&dir.path()).unwrap().unwrap();
+    let mut store = StateStore::open(&dir.path()).unwrap().unwrap();
     for index in [50, 51] {
         store.commit(&[], &at(index), committed(index)).unwrap();
         let expected = store.load::<Rows>().unwrap();
         // Simulate a power cut before the snapshot was removed.
         fs::write(snapshot_of(&dir.path()), &snapshot).unwrap();
         drop(store);
-        store = Store::open(&dir.path()).unwrap().unwrap();
+        store = StateStore::open(&dir.path()).unwrap().unwrap();
         assert_eq!((store.load().unwrap(), expected.installed), (expected, false));
         assert!(!snapshot_of(&dir.path()).exists());
     }
@@ -64,12 +64,12 @@ fn a_snapshot_is_kept_if_loading_it_into_the_tables_fails() {
     let (dir, expected) = overtaken();
     let in_the_way = dir.directory.path().join("state.redb.unfinished");
     fs::create_dir(&in_the_way).unwrap();
-    let mut store = Store::open(&dir.path()).unwrap().unwrap();
+    let mut store = StateStore::open(&dir.path()).unwrap().unwrap();
     let failed = store.commit(&[], &at(50), committed(50));
     assert!(matches!(failed, Err(StoreError::Create { .. })), "{failed:?}");
     fs::remove_dir(in_the_way).unwrap();
     drop(store);
-    let mut store = Store::open(&dir.path()).unwrap().unwrap();
+    let mut store = StateStore::open(&dir.path()).unwrap().unwrap();
     assert_eq!(store.load().unwrap(), expected);
     store.commit(&[], &at(50), committed(50)).unwrap();
     assert_eq!(store.load().unwrap(), Loaded { installed: false, ..expected });
@@ -80,11 +80,11 @@ fn a_later_snapshot_replaces_one_not_yet_loaded_into_the_tables() {
     let (dir, expected) = overtaken();
     let source = TestDir::new();
     let mut later = source.create();
-    later.commit(&[put(Table::Vms, 1, 3)], &at(60), committed(60)).unwrap();
-    let mut store = Store::open(&dir.path()).unwrap().unwrap();
+    later.commit(&[put(StateTable::Vms, 1, 3)], &at(60), committed(60)).unwrap();
+    let mut store = StateStore::open(&dir.path()).unwrap().unwrap();
     let (incoming, _) = copied(&later, &dir.path(), 1_000);
     store.install(incoming).unwrap();
-    let rows = Rows([row(Table::Vms, 1)].into());
+    let rows = Rows([row(StateTable::Vms, 1)].into());
     assert_eq!(store.load().unwrap(), Loaded { rows, checkpoint: at(60), ..expected });
 }
 
@@ -101,13 +101,13 @@ fn a_truncated_or_corrupt_snapshot_is_rejected() {
     });
     for bytes in cut.chain(altered) {
         fs::write(&snapshot, bytes).unwrap();
-        let loaded = Store::open(&dir.path()).and_then(|store| store.unwrap().load::<Rows>());
+        let loaded = StateStore::open(&dir.path()).and_then(|store| store.unwrap().load::<Rows>());
         let error = loaded.expect_err("the snapshot is corrupt");
         assert!(matches!(error, StoreError::Damaged { .. } | StoreError::OtherFormat { .. }), "{error}");
         assert!(error.to_string().contains("state.redb.snapshot"), "{error}");
     }
     fs::write(&snapshot, &intact).unwrap();
-    assert!(Store::open(&dir.path()).unwrap().unwrap().load::<Rows>().is_ok());
+    assert!(StateStore::open(&dir.path()).unwrap().unwrap().load::<Rows>().is_ok());
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn a_snapshot_from_a_newer_agent_is_reported_as_newer_not_corrupt() {
     let intact = fs::read(&snapshot).unwrap();
     let refusal = |bytes: &[u8]| {
         fs::write(&snapshot, bytes).unwrap();
-        let loaded = Store::open(&dir.path()).and_then(|store| store.unwrap().load::<Rows>());
+        let loaded = StateStore::open(&dir.path()).and_then(|store| store.unwrap().load::<Rows>());
         loaded.expect_err("the snapshot is from another version").to_string()
     };
     let mut other_format = intact.clone();
@@ -135,14 +135,14 @@ fn a_snapshot_without_its_store_is_rejected() {
     let (dir, expected) = overtaken();
     let away = dir.directory.path().join("away");
     fs::rename(dir.path(), &away).unwrap();
-    let error = Store::open(&dir.path()).err().expect("the store is missing");
+    let error = StateStore::open(&dir.path()).err().expect("the store is missing");
     assert!(matches!(error, StoreError::SnapshotAlone { .. }), "{error}");
     assert!(
         error.to_string().contains("state.redb.snapshot") && error.to_string().contains("put the store back"),
         "{error}"
     );
     fs::rename(away, dir.path()).unwrap();
-    assert_eq!(Store::open(&dir.path()).unwrap().unwrap().load().unwrap(), expected);
+    assert_eq!(StateStore::open(&dir.path()).unwrap().unwrap().load().unwrap(), expected);
 }
 
 /// The disk of a follower.
@@ -154,7 +154,7 @@ struct Machine {
 /// A follower with an open WAL and store.
 struct Follower {
     log: Wal<FaultyDisk>,
-    store: Store<Home>,
+    store: StateStore<Home>,
     replay: Replay,
     loaded: Loaded,
 }
@@ -189,7 +189,7 @@ fn hard_state(commit: u64) -> HardState {
 
 /// Returns the changes applied after the snapshot.
 fn applied_since() -> Vec<RowChange> {
-    vec![put(Table::Held, 254, 3)]
+    vec![put(StateTable::Held, 254, 3)]
 }
 
 impl Machine {
@@ -197,9 +197,9 @@ impl Machine {
     fn behind() -> Self {
         let power = FaultyDisk::default();
         let home = Home::new(&power);
-        let mut store = Store::create_in(home.clone()).unwrap();
+        let mut store = StateStore::create_in(home.clone()).unwrap();
         store.set_identity(b"beta").unwrap();
-        store.commit(&[put(Table::Vms, 255, 3)], &checkpoint(BEFORE), committed(BEFORE)).unwrap();
+        store.commit(&[put(StateTable::Vms, 255, 3)], &checkpoint(BEFORE), committed(BEFORE)).unwrap();
         let (mut log, _) = Wal::open_on(power.clone(), 1_500).unwrap();
         log.write(&log_entries(1..=12), Some(&hard_state(BEFORE))).unwrap();
         Self { power, home }
@@ -214,9 +214,10 @@ impl Machine {
     /// Opens the WAL and the store as the agent does, and checks that Raft accepts their contents.
     fn start(&self) -> Result<Follower, String> {
         let told = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
-        Store::remove_unfinished(&self.home).map_err(|error| told(&error))?;
+        StateStore::remove_unfinished(&self.home).map_err(|error| told(&error))?;
         let (mut log, mut replay) = Wal::open_on(self.power.clone(), 1_500).map_err(|error| told(&error))?;
-        let store = Store::open_in(self.home.clone()).map_err(|error| told(&error))?.expect("the store was created");
+        let store =
+            StateStore::open_in(self.home.clone()).map_err(|error| told(&error))?.expect("the store was created");
         let loaded: Loaded = store.load().map_err(|error| told(&error))?;
         if loaded.installed {
             log.restart_after_snapshot(&mut replay, loaded.checkpoint.position).map_err(|error| told(&error))?;
@@ -228,7 +229,7 @@ impl Machine {
             membership: loaded.checkpoint.membership.clone(),
             applied: loaded.checkpoint.position.index,
         };
-        Driver::new(Settings::new(RaftId(1), 7), recovered).map_err(|error| told(&error))?;
+        Driver::new(DriverSettings::new(RaftId(1), 7), recovered).map_err(|error| told(&error))?;
         Ok(Follower { log, store, replay, loaded })
     }
 }
@@ -242,7 +243,7 @@ impl Follower {
         let mut all = source.rows.clone();
         match held.position.index {
             BEFORE => {
-                assert_eq!((rows, last, *installed), (&Rows([row(Table::Vms, 255)].into()), 12, false), "{at}");
+                assert_eq!((rows, last, *installed), (&Rows([row(StateTable::Vms, 255)].into()), 12, false), "{at}");
                 Step::Behind
             }
             SNAPSHOT => {
@@ -251,7 +252,7 @@ impl Follower {
                 if last == AFTER { Step::Acknowledged } else { Step::Overtaken }
             }
             AFTER => {
-                all.0.insert(row(Table::Held, 254));
+                all.0.insert(row(StateTable::Held, 254));
                 assert_eq!((rows, last, *installed), (&all, AFTER, false), "{at}");
                 Step::InTables
             }
@@ -260,7 +261,7 @@ impl Follower {
     }
 
     /// Runs the steps after `from`, calling `reached` as each becomes durable.
-    fn continue_from(&mut self, from: Step, source: &Store, mut reached: impl FnMut(Step)) -> Result<(), String> {
+    fn continue_from(&mut self, from: Step, source: &StateStore, mut reached: impl FnMut(Step)) -> Result<(), String> {
         let told = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
         if from < Step::Overtaken {
             let reader = source.reader().unwrap().unwrap();
@@ -272,7 +273,7 @@ impl Follower {
             {}
             self.store.install(incoming).map_err(|error| told(&error))?;
             reached(Step::Overtaken);
-            let base = Position { index: SNAPSHOT, term: 1 };
+            let base = LogPosition { index: SNAPSHOT, term: 1 };
             self.log.restart(base, &hard_state(SNAPSHOT)).map_err(|error| told(&error))?;
         }
         if from < Step::Acknowledged {
@@ -294,7 +295,7 @@ impl Follower {
 fn every_write(fault: fn(usize) -> Fault, seed: u64, found: &mut [u32; 4], failures_of_starts: &mut u32) {
     let dir = TestDir::new();
     let expected = dir.fill();
-    let source = Store::open(&dir.path()).unwrap().unwrap();
+    let source = StateStore::open(&dir.path()).unwrap().unwrap();
     let machine = Machine::behind();
     let mut follower = machine.start().unwrap();
     let before = machine.power.writes();
@@ -365,13 +366,13 @@ fn a_store_found_at_startup_survives_a_power_cut() {
         let power = FaultyDisk::default();
         let home = Home::new(&power);
         power.cut_after(failing);
-        created = Store::create_in(home.clone()).is_ok();
+        created = StateStore::create_in(home.clone()).is_ok();
         power.cut_after(usize::MAX);
-        let found = Store::open_in(home.clone()).unwrap().is_some();
+        let found = StateStore::open_in(home.clone()).unwrap().is_some();
         for seed in 0..8 {
             let mut random = Random::new(seed << 20 ^ failing as u64);
             let power = power.after_power_cut(&mut random);
-            let again = Store::open_in(home.after_power_cut(&power, &mut random)).unwrap().is_some();
+            let again = StateStore::open_in(home.after_power_cut(&power, &mut random)).unwrap().is_some();
             assert!(again || !found, "write {failing}, seed {seed}: the snapshot existed and was lost");
         }
         failing += 1;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 
-use blixard_cluster::wal::{Disk, DiskFile, Replay, Wal};
-use blixard_core::driver::{Driver, LogStore, Membership, Position, Recovered, Settings, wire};
+use blixard_cluster::wal::{DiskFile, Replay, Wal, WalDirectory};
+use blixard_core::driver::{Driver, DriverSettings, LogPosition, LogStore, Membership, Recovered, wire};
 use blixard_model::types::RaftId;
 use blixard_testkit::faulty_disk::FaultyDisk;
 use blixard_testkit::random::Random;
@@ -35,7 +35,7 @@ fn opened(disk: &FaultyDisk) -> Option<(Wal<FaultyDisk>, Replay)> {
     let mut before = replay.base;
     for entry in &replay.entries {
         assert_eq!(entry.index, before.index + 1, "a gap");
-        before = Position::of(entry);
+        before = LogPosition::of(entry);
     }
     drop(log);
     let (log, again) = Wal::open_on(disk.clone(), SEGMENT_BYTES).expect("the log was just opened");
@@ -53,7 +53,7 @@ fn a_corrupt_wal_yields_only_written_entries_or_is_rejected() {
         for term in 1..=1 + random.index(30) as u64 {
             if random.index(12) == 0 {
                 last += 5;
-                log.restart(Position { index: last, term }, &hard_state(term, last)).unwrap();
+                log.restart(LogPosition { index: last, term }, &hard_state(term, last)).unwrap();
             }
             let next = last + 1;
             let batch: Vec<Entry> = (next..next + random.index(4) as u64).map(|index| entry(index, term)).collect();
@@ -88,7 +88,7 @@ fn a_corrupt_wal_yields_only_written_entries_or_is_rejected() {
 }
 
 /// Builds a segment with valid checksums around arbitrary frames.
-fn sealed(sequence: u64, base: Position, frames: &[Vec<u8>]) -> Vec<u8> {
+fn sealed(sequence: u64, base: LogPosition, frames: &[Vec<u8>]) -> Vec<u8> {
     const SALT: u64 = 7;
     let mut bytes = b"BLXDLOG\n\x01\0\0\0".to_vec();
     for number in [sequence, SALT, base.index, base.term] {
@@ -149,21 +149,25 @@ fn arbitrary_contents_with_valid_checksums_never_panic() {
     for case in 0..CASES {
         let mut random = Random::new(case);
         let disk = FaultyDisk::default();
-        let mut base = Position { index: number(&mut random, 0), term: number(&mut random, 1) };
+        let mut base = LogPosition { index: number(&mut random, 0), term: number(&mut random, 1) };
         for sequence in 1..=1 + random.index(3) as u64 {
             let mut last = base.index;
             let frames: Vec<Vec<u8>> = (0..random.index(6))
                 .map(|_| (0..random.index(4)).flat_map(|_| item(&mut random, &mut last)).collect())
                 .collect();
             put(&disk, sequence, &sealed(sequence, base, &frames));
-            base = Position { index: number(&mut random, last), term: number(&mut random, 1) };
+            base = LogPosition { index: number(&mut random, last), term: number(&mut random, 1) };
         }
         let tried = std::panic::catch_unwind(AssertUnwindSafe(|| {
             let (_, replay) = opened(&disk)?;
             let Replay { base, entries, hard_state } = replay;
             let membership = Membership { voters: [1, 2].map(RaftId).into(), ..Membership::default() };
             let recovered = Recovered { applied: base.index, base, entries, hard_state, membership };
-            Some(Driver::new(Settings::new(RaftId(1), 0), recovered).ok().map(|mut driver| drop(driver.next_batch())))
+            Some(
+                Driver::new(DriverSettings::new(RaftId(1), 0), recovered)
+                    .ok()
+                    .map(|mut driver| drop(driver.next_batch())),
+            )
         }));
         let opened = tried.unwrap_or_else(|cause| {
             eprintln!("failed in case {case}");

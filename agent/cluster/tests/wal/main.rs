@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use blixard_cluster::wal::{Replay, Wal, WalDir, WalError};
-use blixard_core::driver::{LogStore, Position};
+use blixard_core::driver::{LogPosition, LogStore};
 use blixard_testkit::faulty_disk::{Fault, FaultyDisk};
 use blixard_testkit::random::Random;
 use raft::eraftpb::{Entry, HardState};
@@ -70,7 +70,7 @@ fn a_restart_forgets_all_entries_and_keeps_the_hard_state() {
     three_segments(dir.path());
     let (mut log, _) = Wal::open(dir.path()).unwrap();
     // One base past the end of the log, and one inside it, where the entries are from a deposed leader.
-    for base in [Position { index: 900, term: 4 }, Position { index: 700, term: 5 }] {
+    for base in [LogPosition { index: 900, term: 4 }, LogPosition { index: 700, term: 5 }] {
         log.restart(base, &hard_state(6, base.index)).unwrap();
         log.write(&entries(base.index + 1..=base.index + 2, 6), None).unwrap();
         drop(log);
@@ -90,9 +90,9 @@ fn the_wal_restarts_after_a_snapshot_installed_in_the_store() {
     let before = replay.clone();
     log.write(&[], Some(&hard_state(1, 20))).unwrap();
     replay.hard_state = hard_state(1, 20);
-    log.restart_after_snapshot(&mut replay, Position { index: 20, term: 1 }).unwrap();
+    log.restart_after_snapshot(&mut replay, LogPosition { index: 20, term: 1 }).unwrap();
     assert_eq!(replay.entries, before.entries, "the log already contains that entry");
-    let installed = Position { index: 500, term: 3 };
+    let installed = LogPosition { index: 500, term: 3 };
     log.restart_after_snapshot(&mut replay, installed).unwrap();
     let expected =
         Replay { base: installed, entries: Vec::new(), hard_state: HardState { term: 3, vote: 0, commit: 500 } };
@@ -113,7 +113,7 @@ fn releasing_segments_keeps_later_entries_and_the_hard_state() {
     assert_eq!(replay.hard_state, hard_state(1, 0), "the hard state survives the deletion of its segment");
     let first = replay.entries.first().unwrap().index;
     assert!((2..=29).contains(&first));
-    assert_eq!(replay.base, Position { index: first - 1, term: 1 });
+    assert_eq!(replay.base, LogPosition { index: first - 1, term: 1 });
     assert_eq!(replay.entries, entries(first..=30, 1));
 }
 

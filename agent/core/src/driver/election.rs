@@ -13,7 +13,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, StateRole};
 
 use super::settings::MAX_ELECTION_BACKOFF;
-use super::{Driver, Role};
+use super::{Driver, RaftRole};
 
 /// What has happened since this server last knew a leader.
 pub(super) struct Election {
@@ -37,7 +37,7 @@ impl Driver {
         // A sole voter becomes leader immediately, and raft requires all earlier writes to be on disk by then.
         let soft = self.soft_state();
         let awaits_disk =
-            self.is_writing() && soft.role != Role::Leader && (soft.leader.is_none() || self.is_sole_voter());
+            self.is_writing() && soft.role != RaftRole::Leader && (soft.leader.is_none() || self.is_sole_voter());
         if awaits_disk || self.installing.is_some() {
             return;
         }

@@ -12,7 +12,7 @@ use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 use raft_prost::Message as _;
 
 use super::Checkpoint;
-use super::recovered::{Position, Recovered};
+use super::recovered::{LogPosition, Recovered};
 
 /// Memory used by an entry in addition to its payload.
 const ENTRY_OVERHEAD: u64 = size_of::<Entry>() as u64;
@@ -20,7 +20,7 @@ const ENTRY_OVERHEAD: u64 = size_of::<Entry>() as u64;
 /// The log as raft's `Storage`. May be ahead of the disk.
 pub(super) struct EntryCache {
     /// The position of the entry before the first cached entry.
-    base: Position,
+    base: LogPosition,
     entries: VecDeque<Entry>,
     /// Memory used by `entries`.
     bytes: u64,
@@ -52,7 +52,7 @@ impl EntryCache {
     }
 
     /// Drops all entries. The log then continues after `base`.
-    pub(super) fn restart(&mut self, base: Position) {
+    pub(super) fn restart(&mut self, base: LogPosition) {
         self.entries.clear();
         self.base = base;
         self.bytes = 0;
@@ -83,7 +83,7 @@ impl EntryCache {
         while self.bytes > keep && self.entries.front().is_some_and(|entry| entry.index <= limit) {
             let entry = self.entries.pop_front().expect("the cache is not empty");
             self.bytes -= size_of_entry(&entry);
-            self.base = Position::of(&entry);
+            self.base = LogPosition::of(&entry);
         }
         // A `VecDeque` does not release its peak capacity by itself.
         if self.entries.capacity() / 4 > self.entries.len() {
@@ -185,7 +185,7 @@ mod tests {
 
     fn sample_cache() -> EntryCache {
         let mut cache = EntryCache::new(Recovered {
-            base: Position { index: 4, term: 2 },
+            base: LogPosition { index: 4, term: 2 },
             entries: vec![entry(5, 2), entry(6, 3)],
             hard_state: HardState::default(),
             membership: Membership::default(),
@@ -196,7 +196,7 @@ mod tests {
     }
 
     fn checkpoint(index: u64) -> Checkpoint {
-        Checkpoint { position: Position { index, term: 3 }, membership: Membership::bootstrapped_by(RaftId(1)) }
+        Checkpoint { position: LogPosition { index, term: 3 }, membership: Membership::bootstrapped_by(RaftId(1)) }
     }
 
     fn read(cache: &EntryCache, low: u64, high: u64, max: u64) -> Result<Vec<u64>> {

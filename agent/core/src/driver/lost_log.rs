@@ -12,7 +12,7 @@
 
 use raft::eraftpb::{HardState, Message, MessageType};
 
-use super::Position;
+use super::LogPosition;
 use crate::REPLACE_NODE_HINT;
 
 /// This server's log lacks entries that it has acknowledged. It has lost its votes too, and must not vote.
@@ -36,12 +36,12 @@ pub struct LostLog {
 /// and for a later term the entries acknowledged since.
 pub(super) struct Acknowledged {
     known_term: u64,
-    since: Position,
+    since: LogPosition,
 }
 
 impl Acknowledged {
     pub fn recovered(hard_state: &HardState) -> Self {
-        Self { known_term: hard_state.term, since: Position::default() }
+        Self { known_term: hard_state.term, since: LogPosition::default() }
     }
 
     /// Records the acknowledgements in outgoing messages.
@@ -49,7 +49,7 @@ impl Acknowledged {
         let is_ack = |message: &&Message| message.msg_type() == MessageType::MsgAppendResponse && !message.reject;
         for Message { term, index, .. } in messages.iter().filter(is_ack) {
             let before = if *term == self.since.term { self.since.index } else { 0 };
-            self.since = Position { term: *term, index: before.max(*index) };
+            self.since = LogPosition { term: *term, index: before.max(*index) };
         }
     }
 

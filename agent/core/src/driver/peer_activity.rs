@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Driver, Role};
+use super::{Driver, RaftRole};
 
 /// The tick of each peer's last message while this server was the leader.
 pub(super) type PeerActivity = BTreeMap<u64, u64>;
@@ -13,7 +13,8 @@ pub(super) type PeerActivity = BTreeMap<u64, u64>;
 impl Driver {
     /// Records that a message from server `id` was processed.
     pub(super) fn record_activity(&mut self, id: u64) {
-        if self.soft_state().role == Role::Leader && self.raw.raft.prs().get(id).is_some_and(|peer| peer.recent_active)
+        if self.soft_state().role == RaftRole::Leader
+            && self.raw.raft.prs().get(id).is_some_and(|peer| peer.recent_active)
         {
             self.peer_activity.insert(id, self.ticks);
         }

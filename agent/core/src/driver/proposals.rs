@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_model::types::RaftId;
 
-use super::{Committed, Content, Position};
+use super::{Committed, EntryContent, LogPosition};
 
 /// Proposals appended on this server whose outcome is not known yet. `T` identifies the waiter.
 ///
@@ -12,12 +12,12 @@ use super::{Committed, Content, Position};
 /// the proposal's index decides. If that never happens, the proposal expires at its deadline with an unknown outcome.
 #[derive(Debug)]
 pub struct Proposals<T> {
-    waiting: BTreeMap<Position, T>,
+    waiting: BTreeMap<LogPosition, T>,
 }
 
 /// Why a proposal was refused. Nothing was appended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ProposeError {
+pub enum RefusedProposal {
     #[error(
         "cannot propose on this server: the leader is {}",
         match leader { Some(id) => format!("server {id}"), None => "not known yet".to_owned() }
@@ -57,19 +57,19 @@ impl<T> Default for Proposals<T> {
 
 impl<T> Proposals<T> {
     /// Registers the waiter for the proposal appended at `position`.
-    pub fn track(&mut self, position: Position, waiting: T) {
+    pub fn track(&mut self, position: LogPosition, waiting: T) {
         self.waiting.insert(position, waiting);
     }
 
     /// Removes the proposals that applying `committed` decides, and returns their outcomes. Call for each index in
     /// order.
     pub fn resolve(&mut self, committed: &Committed) -> Vec<(T, ProposalOutcome)> {
-        let next = Position { index: committed.position.index + 1, term: 0 };
+        let next = LogPosition { index: committed.position.index + 1, term: 0 };
         let rest = self.waiting.split_off(&next);
         let resolved = std::mem::replace(&mut self.waiting, rest);
         let outcome = |position| match (position == committed.position, &committed.content) {
             (false, _) => ProposalOutcome::Superseded,
-            (true, Content::Empty) => ProposalOutcome::Emptied,
+            (true, EntryContent::Empty) => ProposalOutcome::Emptied,
             (true, _) => ProposalOutcome::Applied,
         };
         resolved.into_iter().map(|(position, waiting)| (waiting, outcome(position))).collect()
@@ -78,7 +78,7 @@ impl<T> Proposals<T> {
     /// Removes and returns the waiters for entries up to `index`, which a snapshot has replaced. Their outcome is
     /// unknown.
     pub fn abandon_up_to(&mut self, index: u64) -> Vec<T> {
-        let rest = self.waiting.split_off(&Position { index: index + 1, term: 0 });
+        let rest = self.waiting.split_off(&LogPosition { index: index + 1, term: 0 });
         std::mem::replace(&mut self.waiting, rest).into_values().collect()
     }
 
@@ -95,12 +95,12 @@ impl<T> Proposals<T> {
 mod tests {
     use super::*;
 
-    fn at(index: u64, term: u64) -> Position {
-        Position { index, term }
+    fn at(index: u64, term: u64) -> LogPosition {
+        LogPosition { index, term }
     }
 
     fn command(index: u64, term: u64) -> Committed {
-        Committed { position: at(index, term), content: Content::Command(vec![1]) }
+        Committed { position: at(index, term), content: EntryContent::Command(vec![1]) }
     }
 
     #[test]
@@ -122,7 +122,7 @@ mod tests {
     fn membership_change_replaced_by_an_empty_entry_has_no_effect() {
         let mut proposals = Proposals::default();
         proposals.track(at(5, 2), ());
-        let emptied = Committed { position: at(5, 2), content: Content::Empty };
+        let emptied = Committed { position: at(5, 2), content: EntryContent::Empty };
         assert_eq!(proposals.resolve(&emptied), [((), ProposalOutcome::Emptied)]);
     }
 

@@ -4,7 +4,7 @@ use raft::Ready;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
 
 use super::membership::{self, Membership, MembershipChange};
-use super::{Checkpoint, Driver, Position, ReadId, Recovered, SoftState};
+use super::{Checkpoint, Driver, LogPosition, ReadId, Recovered, SoftState};
 
 /// One batch of work from raft.
 #[derive(Debug, Default)]
@@ -16,7 +16,7 @@ pub struct ReadyBatch {
     pub send: Vec<Message>,
     /// A snapshot that replaces all applied state. It must be installed before anything else is applied.
     pub install: Option<Install>,
-    pub write: Option<Write>,
+    pub write: Option<WalWrite>,
     /// The next entries to apply, in order and without gaps. They are durable on a quorum and on this server.
     pub committed: Vec<Committed>,
     /// Reads that can be served once all entries up to the given index are applied.
@@ -26,13 +26,13 @@ pub struct ReadyBatch {
 /// Entries and hard state that must be in the WAL before dependent messages are sent. Writes must be done in order.
 #[derive(Debug, Default)]
 #[must_use = "raft is blocked until the write completes"]
-pub struct Write {
+pub struct WalWrite {
     /// The sequence number of this write.
     sequence: u64,
     /// The number of the `Ready` that this write belongs to.
     ready: u64,
     /// If set, the WAL drops all entries and continues after this position.
-    restart: Option<Position>,
+    restart: Option<LogPosition>,
     entries: Vec<Entry>,
     hard_state: Option<HardState>,
     /// Messages that depend on this write or an earlier one.
@@ -59,14 +59,14 @@ pub struct Durable {
 #[must_use = "raft is blocked until the snapshot is installed"]
 pub struct Install {
     pub checkpoint: Checkpoint,
-    write: Write,
+    write: WalWrite,
 }
 
 /// Returns the position and membership of the snapshot that `message` announces, if any. The rows are transferred
 /// separately.
 pub fn announced_snapshot(message: &Message) -> Option<Checkpoint> {
     let metadata = message.snapshot.as_ref()?.metadata.as_ref()?;
-    let position = Position { index: metadata.index, term: metadata.term };
+    let position = LogPosition { index: metadata.index, term: metadata.term };
     let membership = metadata.conf_state.as_ref().map_or_default(Membership::from_raft);
     (message.msg_type == i32::from(MessageType::MsgSnapshot)).then_some(Checkpoint { position, membership })
 }
@@ -82,13 +82,13 @@ impl Install {
     ///
     /// # Panics
     /// Panics if `persisted` is not the snapshot's checkpoint.
-    pub fn installed(self, persisted: &Checkpoint) -> Write {
+    pub fn installed(self, persisted: &Checkpoint) -> WalWrite {
         assert_eq!(*persisted, self.checkpoint, "the store's checkpoint differs from the snapshot's");
         self.write
     }
 }
 
-impl Write {
+impl WalWrite {
     /// Returns the approximate size of the entries.
     pub fn bytes(&self) -> usize {
         self.entries.iter().map(|entry| entry.data.len() + size_of::<Entry>()).sum()
@@ -178,7 +178,7 @@ impl Driver {
         let soft = ready.ss().map(|soft| SoftState::of(soft.raft_state, soft.leader_id));
         let read_states = ready.take_read_states();
         let committed: Vec<_> = ready.take_committed_entries().into_iter().map(Committed::of).collect();
-        let changes = committed.iter().filter(|entry| matches!(entry.content, Content::Membership { .. }));
+        let changes = committed.iter().filter(|entry| matches!(entry.content, EntryContent::Membership { .. }));
         self.unapplied_changes.extend(changes.map(|entry| entry.position.index));
 
         let install = self.restore(&ready);
@@ -232,23 +232,27 @@ impl Driver {
     ///
     /// The store may make its rows durable only after this write: a node cannot start from a store that is ahead of the
     /// WAL's commit index.
-    pub fn record_commit(&mut self) -> Write {
+    pub fn record_commit(&mut self) -> WalWrite {
         let applied = self.raw.raft.raft_log.applied;
         let commit_lags = applied > self.written.commit;
         self.written.commit = self.written.commit.max(applied);
         let hard_state = commit_lags.then(|| self.written.clone());
-        self.assign_sequence(Write { ready: self.in_flight.unwrap_or(self.persisted), hard_state, ..Write::default() })
+        self.assign_sequence(WalWrite {
+            ready: self.in_flight.unwrap_or(self.persisted),
+            hard_state,
+            ..WalWrite::default()
+        })
     }
 
-    fn assign_sequence(&mut self, write: Write) -> Write {
+    fn assign_sequence(&mut self, write: WalWrite) -> WalWrite {
         self.last_write += 1;
-        Write { sequence: self.last_write, commit: self.written.commit, ..write }
+        WalWrite { sequence: self.last_write, commit: self.written.commit, ..write }
     }
 
     /// Resets the entry cache if `ready` contains a snapshot, and returns the snapshot's checkpoint.
     fn restore(&mut self, ready: &Ready) -> Option<Checkpoint> {
         let metadata = ready.snapshot().metadata.as_ref().filter(|metadata| metadata.index > 0)?;
-        let position = Position { index: metadata.index, term: metadata.term };
+        let position = LogPosition { index: metadata.index, term: metadata.term };
         let membership =
             Membership::from_raft(metadata.conf_state.as_ref().expect("the snapshot message was validated"));
         self.raw.mut_store().restart(position);
@@ -258,7 +262,7 @@ impl Driver {
     }
 
     /// Splits `ready` into messages that can be sent immediately and a write with the messages that must wait for it.
-    fn write(&mut self, ready: &mut Ready, restart: Option<Position>) -> (Vec<Message>, Option<Write>) {
+    fn write(&mut self, ready: &mut Ready, restart: Option<LogPosition>) -> (Vec<Message>, Option<WalWrite>) {
         let number = ready.number();
         let must_sync = ready.must_sync();
         let hard_state = self.raw.raft.hard_state();
@@ -302,7 +306,7 @@ impl Driver {
         }
         self.in_flight = Some(number);
         let hard_state = (changed || restart.is_some()).then_some(hard_state);
-        let write = Write { ready: number, restart, entries, hard_state, deferred_messages, ..Write::default() };
+        let write = WalWrite { ready: number, restart, entries, hard_state, deferred_messages, ..WalWrite::default() };
         (send, Some(self.assign_sequence(write)))
     }
 
@@ -318,12 +322,12 @@ impl Driver {
 /// An entry that is durable on a quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
-    pub position: Position,
-    pub content: Content,
+    pub position: LogPosition,
+    pub content: EntryContent,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Content {
+pub enum EntryContent {
     /// A new leader's first entry, or the empty entry that replaces a membership change refused by raft.
     Empty,
     Command(Vec<u8>),
@@ -338,18 +342,18 @@ impl Committed {
     /// Returns the approximate size of the entry in the log.
     pub fn bytes(&self) -> usize {
         match &self.content {
-            Content::Command(command) => command.len() + size_of::<Self>(),
-            Content::Empty | Content::Membership { .. } => size_of::<Self>(),
+            EntryContent::Command(command) => command.len() + size_of::<Self>(),
+            EntryContent::Empty | EntryContent::Membership { .. } => size_of::<Self>(),
         }
     }
 
     fn of(entry: Entry) -> Self {
-        let position = Position::of(&entry);
+        let position = LogPosition::of(&entry);
         // Check the type first: an encoded membership change may be zero bytes long.
         let content = match membership::decode_change(&entry).expect("entries are validated on receipt or at startup") {
-            Some((change, context)) => Content::Membership { change, context },
-            None if entry.data.is_empty() => Content::Empty,
-            None => Content::Command(entry.data),
+            Some((change, context)) => EntryContent::Membership { change, context },
+            None if entry.data.is_empty() => EntryContent::Empty,
+            None => EntryContent::Command(entry.data),
         };
         Self { position, content }
     }
@@ -371,5 +375,5 @@ pub trait LogStore {
     ///
     /// # Errors
     /// Same as [`Self::write`].
-    fn restart(&mut self, base: Position, hard_state: &HardState) -> Result<(), Self::Error>;
+    fn restart(&mut self, base: LogPosition, hard_state: &HardState) -> Result<(), Self::Error>;
 }

@@ -5,17 +5,17 @@ use raft::eraftpb::{Entry, EntryType, HardState};
 use serde::{Deserialize, Serialize};
 
 use super::membership::{self, Membership, UnreadableEntry};
-use super::{Checkpoint, Settings, message};
+use super::{Checkpoint, DriverSettings, message};
 use crate::REPLACE_NODE_HINT;
 
 /// The index and term of a log entry. Entries with equal positions are identical.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-pub struct Position {
+pub struct LogPosition {
     pub index: u64,
     pub term: u64,
 }
 
-impl Position {
+impl LogPosition {
     pub fn of(entry: &Entry) -> Self {
         Self { index: entry.index, term: entry.term }
     }
@@ -25,7 +25,7 @@ impl Position {
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
     /// The position before the first of `entries`, or zero if the log was never compacted.
-    pub base: Position,
+    pub base: LogPosition,
     pub entries: Vec<Entry>,
     pub hard_state: HardState,
     /// The membership as of `applied`.
@@ -38,7 +38,7 @@ pub struct Recovered {
 /// the snapshot's index, if there is one.
 #[must_use]
 pub fn hard_state_after_snapshot(
-    installed: Position,
+    installed: LogPosition,
     wal_term: Option<u64>,
     hard_state: &HardState,
 ) -> Option<HardState> {
@@ -53,7 +53,7 @@ pub fn hard_state_after_snapshot(
 
 /// Why a server cannot start from its recovered state.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum RecoveredStateError {
     #[error("cannot start server {id}: no membership is stored")]
     NoMembership { id: RaftId },
     #[error(
@@ -95,11 +95,11 @@ impl Recovered {
     }
 
     /// Returns the commands after the last applied entry, in order. The last of them may not have reached a quorum.
-    pub fn unapplied(&self) -> impl Iterator<Item = (Position, &[u8])> {
+    pub fn unapplied(&self) -> impl Iterator<Item = (LogPosition, &[u8])> {
         let behind = self.entries.iter().filter(|entry| entry.index > self.applied);
         let commands =
             behind.filter(|entry| entry.entry_type == EntryType::EntryNormal as i32 && !entry.data.is_empty());
-        commands.map(|entry| (Position::of(entry), entry.data.as_slice()))
+        commands.map(|entry| (LogPosition::of(entry), entry.data.as_slice()))
     }
 
     /// Returns the number of entries that are not known to be committed.
@@ -112,7 +112,7 @@ impl Recovered {
     #[must_use]
     pub fn force_new_group(&self, server: RaftId) -> Self {
         let last = self.last();
-        let position = Position { index: last.index + 1, term: self.hard_state.term.max(last.term) + 1 };
+        let position = LogPosition { index: last.index + 1, term: self.hard_state.term.max(last.term) + 1 };
         let hard_state = HardState { term: position.term, vote: 0, commit: position.index };
         Self { base: position, hard_state, applied: position.index, ..Self::uninitialised(server) }
     }
@@ -122,42 +122,42 @@ impl Recovered {
         Checkpoint { position: self.base, membership: self.membership.clone() }
     }
 
-    fn last(&self) -> Position {
-        self.entries.last().map_or(self.base, Position::of)
+    fn last(&self) -> LogPosition {
+        self.entries.last().map_or(self.base, LogPosition::of)
     }
 
-    pub(super) fn check(&self, settings: &Settings) -> Result<(), StartError> {
+    pub(super) fn check(&self, settings: &DriverSettings) -> Result<(), RecoveredStateError> {
         let id = settings.id;
         let base = self.base.index;
         let commit = self.hard_state.commit;
         let applied = self.applied;
 
         if self.membership.voters.is_empty() {
-            return Err(StartError::NoMembership { id });
+            return Err(RecoveredStateError::NoMembership { id });
         }
         let numbers = [base, self.base.term, self.hard_state.term, commit];
         if let Some(&number) = numbers.iter().find(|number| **number > message::MAX_NUMBER) {
-            return Err(StartError::ImpossibleNumber { id, number });
+            return Err(RecoveredStateError::ImpossibleNumber { id, number });
         }
 
         let mut last = self.base;
         for entry in &self.entries {
-            let next = Position::of(entry);
+            let next = LogPosition::of(entry);
             if next.index != last.index + 1 || next.term < last.term || next.term > self.hard_state.term {
-                return Err(StartError::BrokenSequence { id, index: next.index, term: next.term });
+                return Err(RecoveredStateError::BrokenSequence { id, index: next.index, term: next.term });
             }
-            membership::decode_change(entry).map_err(|source| StartError::ReadEntry { id, source })?;
+            membership::decode_change(entry).map_err(|source| RecoveredStateError::ReadEntry { id, source })?;
             last = next;
         }
 
         if applied > commit {
-            return Err(StartError::AppliedAheadOfLog { id, applied, commit });
+            return Err(RecoveredStateError::AppliedAheadOfLog { id, applied, commit });
         }
         if applied < base {
-            return Err(StartError::LogStartsAfterApplied { id, base, applied });
+            return Err(RecoveredStateError::LogStartsAfterApplied { id, base, applied });
         }
         if commit > last.index {
-            return Err(StartError::CommitBeyondLog { id, commit, last: last.index });
+            return Err(RecoveredStateError::CommitBeyondLog { id, commit, last: last.index });
         }
         Ok(())
     }
@@ -174,26 +174,26 @@ mod tests {
 
     fn recovered(applied: u64, commit: u64, base: u64, entries: Vec<Entry>) -> Recovered {
         let hard_state = HardState { term: 3, vote: 0, commit };
-        let base = Position { index: base, term: u64::from(base > 0) };
+        let base = LogPosition { index: base, term: u64::from(base > 0) };
         Recovered { base, entries, hard_state, applied, ..Recovered::uninitialised(RaftId(1)) }
     }
 
-    fn start(recovered: Recovered) -> Result<Driver, StartError> {
-        Driver::new(Settings::new(RaftId(1), 0), recovered)
+    fn start(recovered: Recovered) -> Result<Driver, RecoveredStateError> {
+        Driver::new(DriverSettings::new(RaftId(1), 0), recovered)
     }
 
     #[test]
     fn a_store_ahead_of_its_log_is_refused_with_both_indexes() {
         let error = start(recovered(2, 1, 0, vec![entry(1, 1), entry(2, 1)])).err().unwrap();
-        assert!(matches!(error, StartError::AppliedAheadOfLog { applied: 2, commit: 1, .. }), "{error}");
+        assert!(matches!(error, RecoveredStateError::AppliedAheadOfLog { applied: 2, commit: 1, .. }), "{error}");
     }
 
     #[test]
     fn log_with_missing_entries_is_refused() {
         let error = start(recovered(3, 5, 4, vec![entry(5, 1)])).err().unwrap();
-        assert!(matches!(error, StartError::LogStartsAfterApplied { base: 4, applied: 3, .. }), "{error}");
+        assert!(matches!(error, RecoveredStateError::LogStartsAfterApplied { base: 4, applied: 3, .. }), "{error}");
         let error = start(recovered(1, 3, 0, vec![entry(1, 1)])).err().unwrap();
-        assert!(matches!(error, StartError::CommitBeyondLog { commit: 3, last: 1, .. }), "{error}");
+        assert!(matches!(error, RecoveredStateError::CommitBeyondLog { commit: 3, last: 1, .. }), "{error}");
     }
 
     #[test]
@@ -202,19 +202,19 @@ mod tests {
             [vec![entry(2, 1)], vec![entry(1, 2), entry(2, 1)], vec![entry(1, 1), entry(1, 1)], vec![entry(1, 4)]]
         {
             let error = start(recovered(0, 0, 0, entries)).err().unwrap();
-            assert!(matches!(error, StartError::BrokenSequence { .. }), "{error}");
+            assert!(matches!(error, RecoveredStateError::BrokenSequence { .. }), "{error}");
         }
     }
 
     #[test]
     fn numbers_that_would_overflow_are_refused() {
-        let base = Position { index: u64::MAX, term: 1 };
+        let base = LogPosition { index: u64::MAX, term: 1 };
         let far = Recovered { base, applied: u64::MAX, ..recovered(0, 0, 0, vec![]) };
         let late =
             Recovered { hard_state: HardState { term: u64::MAX, vote: 0, commit: 0 }, ..recovered(0, 0, 0, vec![]) };
         for recovered in [far, late] {
             let error = start(recovered).err().unwrap();
-            assert!(matches!(error, StartError::ImpossibleNumber { number: u64::MAX, .. }), "{error}");
+            assert!(matches!(error, RecoveredStateError::ImpossibleNumber { number: u64::MAX, .. }), "{error}");
         }
     }
 
@@ -224,14 +224,14 @@ mod tests {
         let change = Entry { entry_type: EntryType::EntryConfChange.into(), ..command(6, 2) };
         let before = recovered(4, 5, 4, vec![entry(5, 1), change, command(7, 2), command(8, 2)]);
         let unapplied: Vec<_> = before.unapplied().collect();
-        assert_eq!(unapplied, [7, 8].map(|index| (Position { index, term: 2 }, [7].as_slice())));
+        assert_eq!(unapplied, [7, 8].map(|index| (LogPosition { index, term: 2 }, [7].as_slice())));
         assert_eq!(before.uncommitted(), 3);
         let new_group = before.force_new_group(RaftId(9));
         let checkpoint = new_group.checkpoint();
-        assert_eq!(checkpoint.position, Position { index: 9, term: 4 });
+        assert_eq!(checkpoint.position, LogPosition { index: 9, term: 4 });
         assert_eq!(checkpoint.membership, Membership::bootstrapped_by(RaftId(9)));
         assert_eq!((new_group.commit().index(), new_group.unapplied().count(), new_group.uncommitted()), (9, 0, 0));
-        let mut driver = Driver::new(Settings::new(RaftId(9), 0), new_group).unwrap();
+        let mut driver = Driver::new(DriverSettings::new(RaftId(9), 0), new_group).unwrap();
         driver.campaign_if_sole_voter();
         while driver.next_batch().is_some() {}
         assert_eq!(driver.status().term, 5, "the term was previously unknown");

@@ -17,7 +17,7 @@ const MAX_LEASE_MARGIN_TICKS: u16 = 800;
 
 /// Driver settings.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct DriverSettings {
     pub id: RaftId,
     /// Seeds the election timeouts, and distinguishes this process's reads from earlier ones. Must differ on each
     /// start.
@@ -41,7 +41,7 @@ pub struct Settings {
     pub max_cache_bytes: u64,
 }
 
-impl Settings {
+impl DriverSettings {
     /// Returns the defaults: heartbeats every 50 ms and an election timeout of 1 to 1.5 s.
     pub fn new(id: RaftId, seed: u64) -> Self {
         Self {
@@ -144,28 +144,28 @@ fn mix(value: u64) -> u64 {
 mod tests {
     use raft::eraftpb::MessageType;
 
-    use super::super::{Driver, Membership, Message, Recovered, Role};
+    use super::super::{Driver, Membership, Message, RaftRole, Recovered};
     use super::*;
 
     /// Returns one of three voters, just started.
     fn started(seed: u64) -> Driver {
         let membership = Membership { voters: [1, 2, 3].map(RaftId).into(), ..Membership::default() };
         let recovered = Recovered { membership, ..Recovered::uninitialised(RaftId(1)) };
-        Driver::new(Settings::new(RaftId(1), seed), recovered).unwrap()
+        Driver::new(DriverSettings::new(RaftId(1), seed), recovered).unwrap()
     }
 
     /// Ticks the driver until it campaigns, and returns the number of ticks.
     fn ticks_until_campaign(driver: &mut Driver) -> u16 {
         let ticks = (1..1000).find(|_| {
             driver.tick();
-            driver.soft_state().role == Role::Candidate
+            driver.soft_state().role == RaftRole::Candidate
         });
         ticks.expect("a driver without messages campaigns")
     }
 
     #[test]
     fn new_server_waits_one_heartbeat_then_campaigns_within_the_jitter() {
-        let Settings { election_ticks, heartbeat_ticks, .. } = Settings::new(RaftId(1), 0);
+        let DriverSettings { election_ticks, heartbeat_ticks, .. } = DriverSettings::new(RaftId(1), 0);
         let waited: Vec<u16> = (0..1000).map(|seed| ticks_until_campaign(&mut started(seed))).collect();
         assert_eq!(waited.iter().min(), Some(&heartbeat_ticks));
         assert_eq!(waited.iter().max(), Some(&(heartbeat_ticks + election_ticks / 2 - 1)));
@@ -193,7 +193,7 @@ mod tests {
     fn learner_forgets_its_leader_after_the_election_timeout_until_the_next_heartbeat() {
         let membership = Membership { voters: [RaftId(2)].into(), learners: [RaftId(1)].into() };
         let recovered = Recovered { membership, ..Recovered::uninitialised(RaftId(1)) };
-        let mut driver = Driver::new(Settings::new(RaftId(1), 0), recovered).unwrap();
+        let mut driver = Driver::new(DriverSettings::new(RaftId(1), 0), recovered).unwrap();
         for _ in 0..2 {
             let msg_type = MessageType::MsgHeartbeat.into();
             driver.step(Message { msg_type, from: 2, to: 1, term: 1, ..Message::default() }).unwrap();

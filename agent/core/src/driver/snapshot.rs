@@ -5,12 +5,12 @@ use raft::eraftpb::Message;
 use raft::{Progress, ProgressState, SnapshotStatus};
 use serde::{Deserialize, Serialize};
 
-use super::{Driver, Membership, Position, RefusedMessage, Role, Settings, message};
+use super::{Driver, DriverSettings, LogPosition, Membership, RaftRole, RefusedMessage, message};
 
 /// The latest position up to which the store is durable, and the membership at that position.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Checkpoint {
-    pub position: Position,
+    pub position: LogPosition,
     pub membership: Membership,
 }
 
@@ -61,17 +61,18 @@ impl Driver {
 
     /// Evicts the oldest cached entries that are applied locally and that no active follower needs.
     pub(super) fn compact_cache(&mut self) {
-        let Settings { id, cache_bytes: keep_bytes, max_cache_bytes: keep_for_laggards_bytes, .. } = self.settings;
+        let DriverSettings { id, cache_bytes: keep_bytes, max_cache_bytes: keep_for_laggards_bytes, .. } =
+            self.settings;
         if self.raw.store().bytes() <= keep_bytes {
             return;
         }
         let applied = self.raw.raft.raft_log.applied;
         let min_matched = match self.soft_state().role {
-            Role::Leader => {
+            RaftRole::Leader => {
                 let is_active_peer = |(peer, progress): &(&u64, &Progress)| **peer != id.0 && progress.recent_active;
                 self.raw.raft.prs().iter().filter(is_active_peer).map(|(_, progress)| progress.matched).min()
             }
-            Role::Follower | Role::Candidate => None,
+            RaftRole::Follower | RaftRole::Candidate => None,
         };
         let cache = self.raw.mut_store();
         cache.compact(keep_bytes, applied.min(min_matched.unwrap_or(applied)));

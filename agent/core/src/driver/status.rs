@@ -9,7 +9,7 @@ use super::{Driver, Membership};
 pub const CAUGHT_UP_ENTRIES: u64 = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Role {
+pub enum RaftRole {
     Follower,
     Candidate,
     Leader,
@@ -18,7 +18,7 @@ pub enum Role {
 /// This server's current role and the leader that it knows of.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SoftState {
-    pub role: Role,
+    pub role: RaftRole,
     pub leader: Option<RaftId>,
 }
 
@@ -34,12 +34,12 @@ pub struct DriverStatus {
     pub last_index: u64,
     pub membership: Membership,
     /// The other servers as the leader sees them, sorted by id. Empty unless this server is the leader.
-    pub peers: Vec<Peer>,
+    pub peers: Vec<PeerStatus>,
 }
 
 /// Another server, as the leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Peer {
+pub struct PeerStatus {
     pub id: RaftId,
     /// The highest index up to which the peer's log is known to match the leader's.
     pub matched: u64,
@@ -63,7 +63,7 @@ pub enum PeerDisk {
     Stalled,
 }
 
-impl Peer {
+impl PeerStatus {
     /// Returns whether the peer is known to count towards a quorum: it responds, and its disk accepts entries.
     pub fn is_working(&self) -> bool {
         self.recently_active && self.disk == PeerDisk::Writing
@@ -91,9 +91,11 @@ impl Driver {
 
     pub fn status(&self) -> DriverStatus {
         let raft = &self.raw.raft;
-        let mut peers: Vec<Peer> = match self.soft_state().role {
-            Role::Leader => raft.prs().iter().filter(|(id, _)| **id != raft.id).map(|(id, _)| self.peer(*id)).collect(),
-            Role::Follower | Role::Candidate => Vec::new(),
+        let mut peers: Vec<PeerStatus> = match self.soft_state().role {
+            RaftRole::Leader => {
+                raft.prs().iter().filter(|(id, _)| **id != raft.id).map(|(id, _)| self.peer(*id)).collect()
+            }
+            RaftRole::Follower | RaftRole::Candidate => Vec::new(),
         };
         peers.sort_by_key(|peer| peer.id);
         DriverStatus {
@@ -108,7 +110,7 @@ impl Driver {
         }
     }
 
-    fn peer(&self, id: u64) -> Peer {
+    fn peer(&self, id: u64) -> PeerStatus {
         let progress = self.raw.raft.prs().get(id).expect("raft tracks every listed peer");
         let lag = self.raw.raft.raft_log.last_index().saturating_sub(progress.matched);
         let recently_active = self.is_recently_active(id);
@@ -119,7 +121,7 @@ impl Driver {
         } else {
             PeerDisk::Unconfirmed
         };
-        Peer {
+        PeerStatus {
             id: RaftId(id),
             matched: progress.matched,
             recently_active,
@@ -137,9 +139,9 @@ impl Driver {
 impl SoftState {
     pub(super) fn of(state: StateRole, leader: u64) -> Self {
         let role = match state {
-            StateRole::Follower => Role::Follower,
-            StateRole::PreCandidate | StateRole::Candidate => Role::Candidate,
-            StateRole::Leader => Role::Leader,
+            StateRole::Follower => RaftRole::Follower,
+            StateRole::PreCandidate | StateRole::Candidate => RaftRole::Candidate,
+            StateRole::Leader => RaftRole::Leader,
         };
         Self { role, leader: (leader != raft::INVALID_ID).then_some(RaftId(leader)) }
     }

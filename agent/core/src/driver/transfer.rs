@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use blixard_model::types::RaftId;
 
-use super::{Driver, Peer, ProposeError, Role, TICK};
+use super::{Driver, PeerStatus, RaftRole, RefusedProposal, TICK};
 
 /// A stalled leader gives way only to servers that are this many times as fast, so that leadership does not circle
 /// among slow disks.
@@ -41,7 +41,7 @@ pub(super) struct Stopping {
 }
 
 /// Returns the best transfer target: of the fastest reachable voters, the one with the most complete log.
-pub fn successor<'a>(voters: impl Iterator<Item = &'a Peer>) -> Option<RaftId> {
+pub fn successor<'a>(voters: impl Iterator<Item = &'a PeerStatus>) -> Option<RaftId> {
     voters
         .filter(|peer| peer.recently_active)
         .max_by_key(|peer| (Reverse(peer.ack_delay_ticks / DELAY_STEP_TICKS), peer.matched))
@@ -53,7 +53,7 @@ impl Driver {
     ///
     /// # Errors
     /// Fails if this server is not the leader. A target that is not another voter is ignored.
-    pub fn transfer_leader(&mut self, to: RaftId) -> Result<(), ProposeError> {
+    pub fn transfer_leader(&mut self, to: RaftId) -> Result<(), RefusedProposal> {
         self.ensure_leader()?;
         let is_new = self.transfer().is_none_or(|transfer| transfer.to != to);
         if is_new && to != self.settings.id && self.membership().voters.contains(&to) {
@@ -63,7 +63,7 @@ impl Driver {
     }
 
     pub fn transfer(&self) -> Option<Transfer> {
-        self.transfer.filter(|transfer| transfer.term == self.term() && self.soft_state().role == Role::Leader)
+        self.transfer.filter(|transfer| transfer.term == self.term() && self.soft_state().role == RaftRole::Leader)
     }
 
     /// Returns whether this server is the leader, and its write has taken so long that it may give way at the next tick.
@@ -80,7 +80,7 @@ impl Driver {
 
     /// Begins an orderly stop, in which a leader transfers its leadership. See [`Self::may_stop`].
     pub fn begin_stop(&mut self) {
-        let led_term = (self.soft_state().role == Role::Leader).then(|| self.term());
+        let led_term = (self.soft_state().role == RaftRole::Leader).then(|| self.term());
         self.stopping.get_or_insert(Stopping { since_tick: self.ticks, led_term });
     }
 
@@ -97,15 +97,15 @@ impl Driver {
         }
         match self.soft_state().role {
             // A new leader needs a moment to learn which servers are reachable.
-            Role::Leader => self.transfer().is_none() && waited >= self.settings.successor_timeout_ticks(),
-            Role::Follower => self.term() == led_term || self.raw.raft.commit_to_current_term(),
-            Role::Candidate => true,
+            RaftRole::Leader => self.transfer().is_none() && waited >= self.settings.successor_timeout_ticks(),
+            RaftRole::Follower => self.term() == led_term || self.raw.raft.commit_to_current_term(),
+            RaftRole::Candidate => true,
         }
     }
 
     /// Ends a transfer that has failed, repeats one that raft has dropped, and starts one that is due.
     pub(super) fn tick_transfer(&mut self) {
-        if self.soft_state().role != Role::Leader {
+        if self.soft_state().role != RaftRole::Leader {
             return;
         }
         if let Some(Transfer { to, deadline_tick, .. }) = self.transfer() {
@@ -153,7 +153,7 @@ impl Driver {
         if is_quorum { successor(fast.iter()) } else { None }
     }
 
-    fn other_voters(&self) -> Vec<Peer> {
+    fn other_voters(&self) -> Vec<PeerStatus> {
         let status = self.status();
         status.peers.into_iter().filter(|peer| status.membership.voters.contains(&peer.id)).collect()
     }

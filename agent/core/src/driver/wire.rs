@@ -6,7 +6,7 @@ use raft_prost::Message as _;
 
 /// Bytes that cannot be decoded as the expected type.
 #[derive(Debug, thiserror::Error)]
-pub enum DecodeError {
+pub enum WireError {
     #[error("cannot decode {what}: it is corrupt or was written by a newer agent")]
     Decode {
         what: &'static str,
@@ -28,8 +28,8 @@ pub fn encoded_message_len(message: &Message) -> usize {
 
 /// # Errors
 /// Fails if `bytes` is not a valid message.
-pub fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
-    Message::decode(bytes).map_err(|source| DecodeError::Decode { what: "a raft message", source })
+pub fn decode_message(bytes: &[u8]) -> Result<Message, WireError> {
+    Message::decode(bytes).map_err(|source| WireError::Decode { what: "a raft message", source })
 }
 
 /// Appends the encoded entry to `to`.
@@ -39,8 +39,8 @@ pub fn encode_entry(entry: &Entry, to: &mut Vec<u8>) {
 
 /// # Errors
 /// Fails if `bytes` is not a valid entry.
-pub fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
-    Entry::decode(bytes).map_err(|source| DecodeError::Decode { what: "a log entry", source })
+pub fn decode_entry(bytes: &[u8]) -> Result<Entry, WireError> {
+    Entry::decode(bytes).map_err(|source| WireError::Decode { what: "a log entry", source })
 }
 
 /// Appends the encoded hard state to `to`.
@@ -50,6 +50,6 @@ pub fn encode_hard_state(hard_state: &HardState, to: &mut Vec<u8>) {
 
 /// # Errors
 /// Fails if `bytes` is not a valid hard state.
-pub fn decode_hard_state(bytes: &[u8]) -> Result<HardState, DecodeError> {
-    HardState::decode(bytes).map_err(|source| DecodeError::Decode { what: "a hard state", source })
+pub fn decode_hard_state(bytes: &[u8]) -> Result<HardState, WireError> {
+    HardState::decode(bytes).map_err(|source| WireError::Decode { what: "a hard state", source })
 }

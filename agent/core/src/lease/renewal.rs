@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use blixard_model::fence::{FenceStatus, Stage};
+use blixard_model::fence::{FenceStage, FenceStatus};
 use blixard_model::types::{LeaseTerms, NodeEpoch, Nonce};
 
 use crate::state::Lease;
@@ -29,14 +29,14 @@ pub enum RenewalStep {
 #[must_use]
 pub fn next_step(lease: &Lease, fence: &FenceStatus) -> RenewalStep {
     match (&fence.stage, lease.arming()) {
-        (Stage::Clearing | Stage::Unable(_), _) => RenewalStep::Wait,
-        (Stage::Idle { nonce }, Some(arming)) if arming.nonce == *nonce => {
+        (FenceStage::Clearing | FenceStage::Unable(_), _) => RenewalStep::Wait,
+        (FenceStage::Idle { nonce }, Some(arming)) if arming.nonce == *nonce => {
             RenewalStep::ArmFence { nonce: *nonce, epoch: lease.epoch, terms: arming.terms }
         }
-        (Stage::Idle { nonce }, _) => RenewalStep::Arm { expected: lease.epoch, nonce: *nonce },
+        (FenceStage::Idle { nonce }, _) => RenewalStep::Arm { expected: lease.epoch, nonce: *nonce },
         // Only the leader knows whether the epoch continues. The fence is told if it denies the renewal.
-        (Stage::Suspended { epoch, terms, .. }, _) => RenewalStep::Renew { epoch: *epoch, terms: *terms },
-        (Stage::Armed { epoch, terms, .. }, arming) => {
+        (FenceStage::Suspended { epoch, terms, .. }, _) => RenewalStep::Renew { epoch: *epoch, terms: *terms },
+        (FenceStage::Armed { epoch, terms, .. }, arming) => {
             let has_ended = lease.epoch > *epoch || (lease.epoch == *epoch && arming.is_none());
             if has_ended { RenewalStep::Wait } else { RenewalStep::Renew { epoch: *epoch, terms: *terms } }
         }
@@ -62,13 +62,13 @@ mod tests {
         Lease { epoch: NodeEpoch(epoch), phase: EpochPhase::Fenced }
     }
 
-    fn step(lease: &Lease, stage: Stage) -> RenewalStep {
+    fn step(lease: &Lease, stage: FenceStage) -> RenewalStep {
         next_step(lease, &FenceStatus { stage, allowed: BTreeMap::new() })
     }
 
     #[test]
     fn an_idle_fence_requests_the_next_epoch() {
-        let idle = || Stage::Idle { nonce: OWN };
+        let idle = || FenceStage::Idle { nonce: OWN };
         for lease in [Lease::default(), ended(0), armed(0, OTHER)] {
             assert_eq!(step(&lease, idle()), RenewalStep::Arm { expected: NodeEpoch(0), nonce: OWN });
         }
@@ -78,12 +78,12 @@ mod tests {
 
     #[test]
     fn renewal_waits_while_the_fence_is_clearing() {
-        assert_eq!(step(&armed(3, OWN), Stage::Clearing), RenewalStep::Wait);
+        assert_eq!(step(&armed(3, OWN), FenceStage::Clearing), RenewalStep::Wait);
     }
 
     #[test]
     fn a_lease_is_renewed_until_its_epoch_is_known_to_have_ended() {
-        let stage = || Stage::Armed { epoch: NodeEpoch(3), terms: LeaseTerms::FAST, deadline: None };
+        let stage = || FenceStage::Armed { epoch: NodeEpoch(3), terms: LeaseTerms::FAST, deadline: None };
         let renew = RenewalStep::Renew { epoch: NodeEpoch(3), terms: LeaseTerms::FAST };
         assert_eq!(step(&armed(3, OWN), stage()), renew);
         assert_eq!(step(&ended(2), stage()), renew, "its view of the cluster is stale");

@@ -4,7 +4,7 @@ use blixard_model::command::{Command, InstancePhase, ManifestOrigin, Reply};
 use blixard_model::types::ClusterEpoch;
 
 use super::*;
-use crate::driver::{Peer, PeerDisk, Role, SoftState};
+use crate::driver::{PeerDisk, PeerStatus, RaftRole, SoftState};
 use crate::state::InitialNode;
 use crate::state::tests::{Fixture, manifest, new_node, vm};
 
@@ -12,7 +12,7 @@ mod model;
 
 fn status(voters: &[u64], learners: &[u64], caught_up: &[u64]) -> DriverStatus {
     let ids = |ids: &[u64]| ids.iter().copied().map(RaftId).collect::<BTreeSet<_>>();
-    let peer = |id: &RaftId| Peer {
+    let peer = |id: &RaftId| PeerStatus {
         id: *id,
         matched: 9,
         recently_active: true,
@@ -22,7 +22,7 @@ fn status(voters: &[u64], learners: &[u64], caught_up: &[u64]) -> DriverStatus {
     };
     let peers = ids(voters).union(&ids(learners)).filter(|id| id.0 != 1).map(peer).collect();
     DriverStatus {
-        soft: SoftState { role: Role::Leader, leader: Some(RaftId(1)) },
+        soft: SoftState { role: RaftRole::Leader, leader: Some(RaftId(1)) },
         term: 1,
         commit: 9,
         applied: 9,
@@ -46,7 +46,7 @@ fn without(node: u64) -> State {
 }
 
 fn silent(status: DriverStatus, silent: &[u64]) -> DriverStatus {
-    let quiet = |peer: Peer| Peer { recently_active: !silent.contains(&peer.id.0), ..peer };
+    let quiet = |peer: PeerStatus| PeerStatus { recently_active: !silent.contains(&peer.id.0), ..peer };
     DriverStatus { peers: status.peers.into_iter().map(quiet).collect(), ..status }
 }
 

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_model::command::{
-    Command, Entry, ImageDigests, ManifestOrigin, NewNode, NodeInfo, Reply, SchedulingDecision,
+    Command, ImageDigests, LogEntry, ManifestOrigin, NewNode, NodeInfo, Reply, SchedulingDecision,
 };
 use blixard_model::manifest::Manifest;
 use blixard_model::migration::{self, Mobility};
@@ -22,7 +22,7 @@ use crate::state::State;
 mod drain_plan;
 mod hosts;
 
-pub use drain_plan::{Departure, Drain, DrainKind, DrainOutcome, DrainPlan, DrainedVolumes, drain_plan};
+pub use drain_plan::{Drain, DrainKind, DrainOutcome, DrainPlan, DrainedVolumes, PlannedDeparture, drain_plan};
 
 const TERM: Term = Term(1);
 /// The time that passes when nothing happens: enough for the default waits, for the timeouts of rollouts, and for any.
@@ -322,7 +322,8 @@ impl Forecast {
     fn execute(&mut self, command: Command) -> Reply {
         self.index += 1;
         self.now = Timestamp(self.now.0 + 1);
-        let entry = Entry { at: self.now, decided_in: command.is_decision().then_some(TERM), request: None, command };
+        let entry =
+            LogEntry { at: self.now, decided_in: command.is_decision().then_some(TERM), request: None, command };
         let outcome = self.state.apply(self.index, TERM, &entry);
         self.affected.extend(outcome.nodes);
         if outcome.answer.reply.refusal().is_none() {
@@ -333,7 +334,7 @@ impl Forecast {
 
     fn record(&mut self, command: Command) {
         match command {
-            Command::DecideMigration { instance, decision: migration::Decision::Start { .. } } => {
+            Command::DecideMigration { instance, decision: migration::MigrationDecision::Start { .. } } => {
                 self.history.migrated.insert(instance);
             }
             Command::DecideScheduling { instance, decision: SchedulingDecision::Preempt { by, .. } } => {

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use blixard_model::manifest::{Direction, PrivateNetwork, Protocol, Rule};
 use blixard_model::types::{InstanceId, Interval, InvalidValue, NetworkName, Prefix, RulePeer, VmName, excerpt};
 
-use crate::state::{Resolver, State};
+use crate::state::{RuleResolver, State};
 
 /// `tcp/5432`, `udp/53` or `icmp`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -58,14 +58,14 @@ impl Traffic {
 
 /// The worst comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Verdict {
+pub enum Reachability {
     Denied,
     /// It depends on an address that the cluster does not know.
     Unknown,
     Allowed,
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for Reachability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Denied => "denied",
@@ -77,13 +77,13 @@ impl fmt::Display for Verdict {
 
 /// One address of a machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct End {
+pub struct MachineAddress {
     pub instance: Option<InstanceId>,
     /// `None` for a guest on a LAN that configures its own.
     pub ip: Option<IpAddr>,
 }
 
-impl fmt::Display for End {
+impl fmt::Display for MachineAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.instance, self.ip) {
             (Some(id), Some(ip)) => write!(f, "{id} ({ip})"),
@@ -95,8 +95,8 @@ impl fmt::Display for End {
 }
 
 pub struct Path {
-    pub from: End,
-    pub to: End,
+    pub from: MachineAddress,
+    pub to: MachineAddress,
     pub traffic: Traffic,
     /// What each firewall or network on the way decides, and why.
     pub steps: Vec<Step>,
@@ -104,11 +104,11 @@ pub struct Path {
     pub vms: Vec<VmName>,
 }
 
-type Step = (Verdict, String);
+type Step = (Reachability, String);
 
 impl Path {
-    pub fn verdict(&self) -> Verdict {
-        self.steps.iter().map(|(verdict, _)| *verdict).min().unwrap_or(Verdict::Allowed)
+    pub fn verdict(&self) -> Reachability {
+        self.steps.iter().map(|(verdict, _)| *verdict).min().unwrap_or(Reachability::Allowed)
     }
 }
 
@@ -146,7 +146,7 @@ pub fn paths(state: &State, from: &str, to: &str, traffic: Traffic) -> Result<Ve
 
 struct Tracer<'a> {
     state: &'a State,
-    resolver: Resolver<'a>,
+    resolver: RuleResolver<'a>,
 }
 
 fn first_replica(vm: &VmName) -> InstanceId {
@@ -154,12 +154,12 @@ fn first_replica(vm: &VmName) -> InstanceId {
 }
 
 impl Tracer<'_> {
-    fn ends(&self, name: &str) -> Result<Vec<End>, ReachError> {
+    fn ends(&self, name: &str) -> Result<Vec<MachineAddress>, ReachError> {
         let instances = self.state.instances();
         if let Ok(ip) = name.parse() {
             let is_service = |id: &InstanceId| self.state.service_address(&id.vm).map(IpAddr::V4) == Some(ip);
             let owner = instances.keys().find(|id| self.addresses(id).contains(&ip) || is_service(id));
-            return Ok(vec![End { instance: owner.cloned(), ip: Some(ip) }]);
+            return Ok(vec![MachineAddress { instance: owner.cloned(), ip: Some(ip) }]);
         }
         let candidates = [name.parse().ok(), name.parse().ok().as_ref().map(first_replica)];
         let id = candidates.into_iter().flatten().find(|id| instances.contains_key(id));
@@ -169,7 +169,7 @@ impl Tracer<'_> {
             return Err(ReachError::NotPlaced(id));
         }
         ips.resize(ips.len().max(1), None);
-        Ok(ips.into_iter().map(|ip| End { instance: Some(id.clone()), ip }).collect())
+        Ok(ips.into_iter().map(|ip| MachineAddress { instance: Some(id.clone()), ip }).collect())
     }
 
     fn addresses(&self, id: &InstanceId) -> Vec<IpAddr> {
@@ -178,7 +178,7 @@ impl Tracer<'_> {
     }
 
     /// Returns where a VM publishes this port of its guests. One host stands for all.
-    fn published_ports(&self, name: &str, traffic: Traffic) -> Vec<(End, Traffic)> {
+    fn published_ports(&self, name: &str, traffic: Traffic) -> Vec<(MachineAddress, Traffic)> {
         let Some((vm, service)) = name.parse().ok().and_then(|vm: VmName| self.state.services().get_key_value(&vm))
         else {
             return Vec::new();
@@ -192,13 +192,13 @@ impl Tracer<'_> {
         let ends = service.publish.iter().filter_map(|port| {
             let published = port.leading_to(traffic.port(port.protocol)?)?;
             let ip = port.address.map(IpAddr::V4).or(host);
-            Some((End { instance: None, ip }, Traffic::Port(port.protocol, published)))
+            Some((MachineAddress { instance: None, ip }, Traffic::Port(port.protocol, published)))
         });
         ends.collect()
     }
 
     /// Returns the VM and its port, if `to` is a published port.
-    fn translation(&self, to: &End, traffic: Traffic) -> Option<(&VmName, Traffic)> {
+    fn translation(&self, to: &MachineAddress, traffic: Traffic) -> Option<(&VmName, Traffic)> {
         let is_host = self.is_host(to) && self.network(to).is_none();
         let mut all =
             self.state.services().iter().flat_map(|(vm, service)| service.publish.iter().map(move |port| (vm, port)));
@@ -209,17 +209,17 @@ impl Tracer<'_> {
         })
     }
 
-    fn is_host(&self, end: &End) -> bool {
+    fn is_host(&self, end: &MachineAddress) -> bool {
         end.ip.is_some_and(|ip| self.resolver.hosts.contains(ip))
     }
 
     /// Returns the private network of an address.
-    fn network(&self, end: &End) -> Option<(&NetworkName, &PrivateNetwork)> {
+    fn network(&self, end: &MachineAddress) -> Option<(&NetworkName, &PrivateNetwork)> {
         self.state.private_networks().iter().find(|(_, network)| end.ip.is_some_and(|ip| network.subnet.contains(ip)))
     }
 
     /// Returns those of a machine's addresses from which it would connect to `to`.
-    fn usable_sources<'e>(&self, sources: &'e [End], to: &End) -> Vec<&'e End> {
+    fn usable_sources<'e>(&self, sources: &'e [MachineAddress], to: &MachineAddress) -> Vec<&'e MachineAddress> {
         let is_ipv6 = to.ip.as_ref().is_some_and(IpAddr::is_ipv6);
         let mut usable: Vec<_> =
             sources.iter().filter(|from| from.ip.is_none_or(|ip| ip.is_ipv6() == is_ipv6)).collect();
@@ -233,7 +233,7 @@ impl Tracer<'_> {
     }
 
     /// Returns the path between two addresses.
-    fn path(&self, from: &End, to: &End, traffic: Traffic) -> Path {
+    fn path(&self, from: &MachineAddress, to: &MachineAddress, traffic: Traffic) -> Path {
         let mut vms: Vec<_> = from.instance.iter().chain(&to.instance).map(|id| id.vm.clone()).collect();
         if let Some((publisher, _)) = self.translation(to, traffic) {
             vms.push(publisher.clone());
@@ -242,18 +242,21 @@ impl Tracer<'_> {
     }
 
     /// Returns the verdict of each firewall and network on a path, in the order in which a packet passes them.
-    fn steps(&self, from: &End, to: &End, traffic: Traffic) -> Vec<Step> {
+    fn steps(&self, from: &MachineAddress, to: &MachineAddress, traffic: Traffic) -> Vec<Step> {
         let guest_network = if self.is_host(from) { None } else { self.network(from) };
         if matches!(traffic, Traffic::Port(_, 53))
             && let Some((_, network)) = guest_network
             && to.ip == Some(network.subnet.gateway().into())
         {
-            return vec![(Verdict::Allowed, "a guest always reaches the DNS server of its private network".to_owned())];
+            return vec![(
+                Reachability::Allowed,
+                "a guest always reaches the DNS server of its private network".to_owned(),
+            )];
         }
 
         let own_service = from.instance.as_ref().and_then(|id| self.state.service_address(&id.vm)).map(IpAddr::V4);
         if from == to || own_service.is_some_and(|ip| to.ip == Some(ip)) {
-            return vec![(Verdict::Allowed, "the guest has this address itself".to_owned())];
+            return vec![(Reachability::Allowed, "the guest has this address itself".to_owned())];
         }
 
         let mut steps = Vec::new();
@@ -267,28 +270,28 @@ impl Tracer<'_> {
             _ => None,
         };
         if let Some(obstacle) = self.obstacle(from, to, traffic).or(missing_replica) {
-            steps.push((Verdict::Denied, obstacle));
+            steps.push((Reachability::Denied, obstacle));
         } else if let Some((vm, traffic)) = translation {
-            steps.push((Verdict::Allowed, format!("the host forwards it to {vm} on {traffic}")));
+            steps.push((Reachability::Allowed, format!("the host forwards it to {vm} on {traffic}")));
             steps.push(self.check(vm, Direction::Inbound, from, traffic));
         } else if let Some(id) = &to.instance {
             steps.push(self.check(&id.vm, Direction::Inbound, &self.source_at(from, to), traffic));
             if self.is_host(from) && self.state.has_firewall(&id.vm) {
-                steps.push((Verdict::Allowed, format!("root needs no rule on the host of {id}")));
+                steps.push((Reachability::Allowed, format!("root needs no rule on the host of {id}")));
             }
         }
 
         for (end, direction) in [(from, Direction::Outbound), (to, Direction::Inbound)] {
             if let Some(vm) = self.possible_owner(end, direction) {
                 let why = format!("if {end} belongs to {vm}, which may use its prefix, the rules of {vm} apply");
-                steps.push((Verdict::Unknown, why));
+                steps.push((Reachability::Unknown, why));
             }
         }
         steps
     }
 
     /// Returns a VM that filters `direction`, and may have chosen this address from a declared prefix.
-    fn possible_owner(&self, end: &End, direction: Direction) -> Option<&VmName> {
+    fn possible_owner(&self, end: &MachineAddress, direction: Direction) -> Option<&VmName> {
         if end.instance.is_some() || self.is_host(end) {
             return None;
         }
@@ -305,7 +308,7 @@ impl Tracer<'_> {
     }
 
     /// Returns why the networks have no such path.
-    fn obstacle(&self, from: &End, to: &End, traffic: Traffic) -> Option<String> {
+    fn obstacle(&self, from: &MachineAddress, to: &MachineAddress, traffic: Traffic) -> Option<String> {
         let is_published = self.translation(to, traffic).is_some();
         let is_floating = matches!(to.ip, Some(IpAddr::V4(ip)) if self.state.floating_service(ip).is_some());
         let is_metadata = matches!(to.ip, Some(IpAddr::V4(ip)) if ip.is_link_local());
@@ -330,7 +333,7 @@ impl Tracer<'_> {
     }
 
     /// Returns why the host `to` forwards no client from outside the private networks to `vm`.
-    fn lacks_replica(&self, to: &End, vm: &VmName) -> Option<String> {
+    fn lacks_replica(&self, to: &MachineAddress, vm: &VmName) -> Option<String> {
         let node = *self.state.reserved_addresses().hosts.get(&to.ip?)?;
         (self.state.services()[vm].keep_client_address && !self.state.serving_hosts(vm).contains(&node))
             .then(|| format!("{vm} keeps the client's address, and has no replica on {}", self.state.name_of(node)))
@@ -342,7 +345,7 @@ impl Tracer<'_> {
     }
 
     /// Returns the source by which the rules of `to` judge a connection.
-    fn source_at(&self, from: &End, to: &End) -> End {
+    fn source_at(&self, from: &MachineAddress, to: &MachineAddress) -> MachineAddress {
         let nodes = self.state.nodes();
         let ip = match (self.network(from), self.network(to)) {
             (None, Some((_, network))) => {
@@ -354,22 +357,22 @@ impl Tracer<'_> {
             }
             _ => return from.clone(),
         };
-        End { instance: None, ip }
+        MachineAddress { instance: None, ip }
     }
 
-    fn check(&self, vm: &VmName, direction: Direction, peer: &End, traffic: Traffic) -> Step {
+    fn check(&self, vm: &VmName, direction: Direction, peer: &MachineAddress, traffic: Traffic) -> Step {
         let Some(rules) = self.resolver.policy(vm).rules.remove(&direction) else {
-            return (Verdict::Allowed, format!("{vm} does not filter {direction} traffic"));
+            return (Reachability::Allowed, format!("{vm} does not filter {direction} traffic"));
         };
         let addresses = peer.ip.map_or(Prefix::around(Ipv4Addr::UNSPECIFIED.into(), 0).into(), Interval::from);
-        let mut step = (Verdict::Denied, format!("{vm} drops it: no {direction} rule has {traffic} for {peer}"));
+        let mut step = (Reachability::Denied, format!("{vm} drops it: no {direction} rule has {traffic} for {peer}"));
         for (number, rule) in (1..).zip(&rules).filter(|(_, rule)| traffic.is_in(&rule.declared)) {
             let named = format!("{direction} rule {number}: {}", rule.declared.describe(direction));
             let has_prefix = rule.declared.peers.iter().any(|one| matches!(one, RulePeer::Prefix(_) | RulePeer::Any));
             if rule.addresses.contains(addresses) {
-                return (Verdict::Allowed, format!("{vm} allows it by {named}"));
+                return (Reachability::Allowed, format!("{vm} allows it by {named}"));
             } else if peer.ip.is_none() && has_prefix {
-                step = (Verdict::Unknown, format!("{vm} allows it if {peer} matches {named}"));
+                step = (Reachability::Unknown, format!("{vm} allows it if {peer} matches {named}"));
             }
         }
         step

@@ -6,7 +6,7 @@ use blixard_model::runner_history::{DataPlace, HoldCause, HoldReport, NextUse, R
 use blixard_model::types::{InstanceId, Need, NodeId};
 use blixard_model::unit::{Observed, UnitChange, UnitPhase, VmUnit};
 
-use super::{Reason, UnitAction};
+use super::{ChangeReason, UnitAction};
 use crate::state::{Placement, State};
 
 /// Returns what this node must examine before it starts or stops anything.
@@ -98,7 +98,7 @@ pub(super) fn record(state: &State, id: &InstanceId, placement: &Placement, obse
         return None;
     }
     let change = UnitChange::RecordRunner(id.clone(), runner.clone(), choice, place);
-    Some(UnitAction { change, reason: Reason::RunnerChosen })
+    Some(UnitAction { change, reason: ChangeReason::RunnerChosen })
 }
 
 /// Returns the unit of a guest that is up, or that systemd is restarting.

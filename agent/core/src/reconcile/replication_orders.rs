@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_model::replication::{
-    CopyMode, CopyState, Fate, Handover, Order, Orders, PrimaryOrder, Standby, StandbyOrder,
+    CopyMode, CopyState, Fate, PrimaryOrder, ReplicationOrder, ReplicationOrders, Standby, StandbyOrder, VolumeHandover,
 };
 use blixard_model::types::{Generation, InstanceId, NodeId};
 
@@ -11,7 +11,7 @@ use crate::state::{Instance, State};
 
 /// Returns the orders of `node`'s relay.
 #[must_use]
-pub fn replication_orders(node: NodeId, state: &State) -> Orders {
+pub fn replication_orders(node: NodeId, state: &State) -> ReplicationOrders {
     let superseded: BTreeMap<InstanceId, _> = state
         .directories_on(node)
         .iter()
@@ -19,7 +19,7 @@ pub fn replication_orders(node: NodeId, state: &State) -> Orders {
         .filter_map(|directory| Some((directory.name.parse().ok()?, directory)))
         .collect();
     let removable = superseded.iter().filter(|(_, directory)| directory.fate == Fate::Removable);
-    let removals = removable.map(|(id, directory)| (id.clone(), Order::Remove { since: directory.since }));
+    let removals = removable.map(|(id, directory)| (id.clone(), ReplicationOrder::Remove { since: directory.since }));
     let copies = state.copies_on(node).filter_map(|id| {
         let base = superseded.get(id).map(|directory| directory.since);
         Some((id.clone(), order(node, state, state.instances().get(id)?, base)?))
@@ -27,16 +27,16 @@ pub fn replication_orders(node: NodeId, state: &State) -> Orders {
     removals.chain(copies).collect()
 }
 
-fn order(node: NodeId, state: &State, instance: &Instance, base: Option<Generation>) -> Option<Order> {
+fn order(node: NodeId, state: &State, instance: &Instance, base: Option<Generation>) -> Option<ReplicationOrder> {
     let primary = instance.volumes_on()?;
     if node != primary {
-        return standby_order(node, state, instance, base).map(Order::Standby);
+        return standby_order(node, state, instance, base).map(ReplicationOrder::Standby);
     }
     if let Some(attempt) = instance.incoming_copy() {
-        return Some(Order::Install { attempt, since: instance.volumes().since });
+        return Some(ReplicationOrder::Install { attempt, since: instance.volumes().since });
     }
     let order = primary_order(state, instance, instance.standby()?);
-    Some(Order::Primary(match instance.previous_standby() {
+    Some(ReplicationOrder::Primary(match instance.previous_standby() {
         Some(previous) => PrimaryOrder { successor: Some(Box::new(order)), ..primary_order(state, instance, previous) },
         None => order,
     }))
@@ -78,7 +78,7 @@ fn primary_order(state: &State, instance: &Instance, standby: &Standby) -> Prima
         may_fail: !standby.copy.is_current() && standby.may_fail(is_placed),
         is_faulty: standby.faulty_since.is_some(),
         bandwidth_mib: match standby.handover {
-            Some(Handover::Move { bandwidth_mib, .. }) => bandwidth_mib,
+            Some(VolumeHandover::Move { bandwidth_mib, .. }) => bandwidth_mib,
             _ => None,
         },
         continues: standby.continues,

@@ -12,19 +12,19 @@ const JUMP_MS: u64 = 500;
 
 /// The leader's time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Clock {
+pub struct LeaderClock {
     pub now: Timestamp,
     /// The time since the leader's election or the last jump. `None` trusts the wall clock.
     steady_ms: Option<u64>,
 }
 
-impl From<Timestamp> for Clock {
+impl From<Timestamp> for LeaderClock {
     fn from(now: Timestamp) -> Self {
         Self { now, steady_ms: None }
     }
 }
 
-impl Clock {
+impl LeaderClock {
     /// Returns the time since `then`, for timeouts. A jump forward counts as time that has passed.
     pub fn elapsed_ms(self, then: Timestamp) -> u64 {
         match self.steady_ms {
@@ -50,13 +50,13 @@ pub struct ClockMonitor {
 
 impl ClockMonitor {
     /// Returns the leader's time, given a reading of its wall clock and of its monotonic clock.
-    pub fn read(&mut self, now: Timestamp, monotonic_ms: u64) -> Clock {
+    pub fn read(&mut self, now: Timestamp, monotonic_ms: u64) -> LeaderClock {
         let expected = self.last.map(|(wall, monotonic)| wall.0.saturating_add(monotonic_ms.saturating_sub(monotonic)));
         if expected.is_none_or(|expected| expected.abs_diff(now.0) > JUMP_MS) {
             self.steady_since_ms = monotonic_ms;
         }
         self.last = Some((now, monotonic_ms));
-        Clock { now, steady_ms: Some(monotonic_ms.saturating_sub(self.steady_since_ms)) }
+        LeaderClock { now, steady_ms: Some(monotonic_ms.saturating_sub(self.steady_since_ms)) }
     }
 }
 

@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 
 use blixard_model::command::Command;
 use blixard_model::health::Health;
-use blixard_model::service::floating::{Decision, Holder};
+use blixard_model::service::floating::{FloatingDecision, Holder};
 use blixard_model::types::{Availability, Failover, NodeId, VmName};
 
 use crate::state::State;
@@ -33,13 +33,14 @@ pub(super) fn decide(state: &State) -> Vec<Command> {
     for (&address, holder) in
         state.holders().iter().filter(|(address, holder)| should_release(state, **address, holder))
     {
-        decisions.push(Command::DecideFloating { address, decision: Decision::Release(holder.attempt) });
+        decisions.push(Command::DecideFloating { address, decision: FloatingDecision::Release(holder.attempt) });
     }
     let mut assigned: BTreeSet<_> = state.holders().keys().copied().collect();
     for service in state.services().values() {
         let free = service.floating_addresses().into_iter().filter(|address| assigned.insert(*address));
         for address in free.filter(|address| observed_holder(state, *address).is_none()) {
-            let decision = successor(state, address, None).map(|node| Decision::Assign(node, failover(state, address)));
+            let decision =
+                successor(state, address, None).map(|node| FloatingDecision::Assign(node, failover(state, address)));
             decisions.extend(decision.map(|decision| Command::DecideFloating { address, decision }));
         }
     }

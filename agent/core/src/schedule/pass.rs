@@ -10,10 +10,10 @@ use super::maintenance::rollouts::Rollouts;
 use super::maintenance::stops::Stops;
 use super::placement::host_selection::{InfeasibleCache, Search};
 use super::placement::{batch, failed_starts, placing, start_order};
-use super::policy::reserve::Reserve;
+use super::policy::reserve::FailoverReserve;
 use super::policy::sweep::Sweep;
 use super::policy::{preemption, reports, spread};
-use super::{Clock, JobProgress, SLICE_BUDGET, floating};
+use super::{JobProgress, LeaderClock, SLICE_BUDGET, floating};
 use crate::state::{QueueOrder, State};
 
 /// Each slice starts by reading all nodes. A larger cluster gets longer slices, so that this stays a small part.
@@ -24,7 +24,7 @@ const MAX_EXTRA_UNITS: usize = 1250;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pass {
     stage: Stage,
-    clock: Clock,
+    clock: LeaderClock,
     jobs: Option<Vec<JobProgress>>,
     infeasible: InfeasibleCache,
     /// The draining nodes whose next eviction is decided.
@@ -40,7 +40,7 @@ pub struct Pass {
 enum Stage {
     Unsettled(Cursor),
     /// New instances, if capacity is reserved for failover.
-    Reserve(Reserve),
+    Reserve(FailoverReserve),
     Sweep {
         has_begun: bool,
     },
@@ -79,7 +79,7 @@ struct Slice<'a> {
 
 impl Pass {
     /// Creates a pass that starts at `now`.
-    pub fn at(now: impl Into<Clock>) -> Self {
+    pub fn at(now: impl Into<LeaderClock>) -> Self {
         Self {
             stage: Stage::Unsettled(Cursor::Rollouts(None)),
             clock: now.into(),
@@ -98,7 +98,7 @@ impl Pass {
     }
 
     /// Sets the time of the next slice, which sees entries that are newer than the start of the pass.
-    pub fn set_clock(&mut self, clock: Clock) {
+    pub fn set_clock(&mut self, clock: LeaderClock) {
         self.clock = clock;
     }
 
@@ -117,7 +117,7 @@ impl Pass {
     }
 
     /// Starts the next pass, which continues an unfinished sweep.
-    pub fn restart(&mut self, clock: Clock) {
+    pub fn restart(&mut self, clock: LeaderClock) {
         *self = Self { sweep: self.sweep.continued(), ..Self::at(clock) };
     }
 
@@ -157,7 +157,7 @@ impl Pass {
             let reserves = state.settings().scheduling.reserve_failover_capacity;
             self.stage = match cursor {
                 Cursor::Done if reserves && state.unplaced_instances(None).next().is_some() => {
-                    Stage::Reserve(Reserve::new())
+                    Stage::Reserve(FailoverReserve::new())
                 }
                 Cursor::Done => last_stage.clone(),
                 cursor => Stage::Unsettled(cursor),
@@ -332,7 +332,7 @@ fn search<'a>(state: &'a State, nominated: &[(NodeId, Resources)]) -> Search<'a>
     search
 }
 
-fn is_settled(state: &State, clock: Clock) -> bool {
+fn is_settled(state: &State, clock: LeaderClock) -> bool {
     state.is_settled()
         && state.failed_starts(None).next().is_none()
         && state.unsettled_standbys(None).next().is_none()

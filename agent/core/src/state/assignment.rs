@@ -15,14 +15,14 @@ use serde::{Deserialize, Serialize};
 
 use super::replay::levels::INVENTORY_SINCE;
 use super::rows::{Dirty, RowError};
-use super::{Counters, RowChange, State, Table};
+use super::{IdCounters, RowChange, State, StateTable};
 
 /// The rows that one node needs, as of one log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Assignment {
     /// The index of the last entry reflected in the rows.
     pub applied: u64,
-    rows: Vec<(Table, Vec<u8>, Vec<u8>)>,
+    rows: Vec<(StateTable, Vec<u8>, Vec<u8>)>,
     /// See [`State::needs`].
     #[serde(default, with = "format::grown_since_5")]
     needs: BTreeSet<Need>,
@@ -60,8 +60,8 @@ impl State {
         }
 
         // Send only these counters: the others change with activity on unrelated nodes.
-        let counters = Counters { node: self.counters.node, raft: self.counters.raft, ..Counters::default() };
-        rows.push((Table::Counters, Vec::new(), format::encode_row(&counters)));
+        let counters = IdCounters { node: self.counters.node, raft: self.counters.raft, ..IdCounters::default() };
+        rows.push((StateTable::Counters, Vec::new(), format::encode_row(&counters)));
 
         Assignment {
             applied,

@@ -1,8 +1,8 @@
 //! Passes each command to the method that applies it.
 
-use blixard_model::command::{Command, Entry, Reply};
+use blixard_model::command::{Command, LogEntry, Reply};
 use blixard_model::refusal::Refusal;
-use blixard_model::replication::Handover;
+use blixard_model::replication::VolumeHandover;
 use blixard_model::types::{Attempt, Timestamp};
 
 use super::State;
@@ -10,17 +10,17 @@ use super::storage::volumes::LocalVolumes;
 
 /// What the entry that is being applied gives to the copies and migrations that it begins.
 #[derive(Clone, Copy)]
-pub(super) struct Stamp {
+pub(super) struct EntryStamp {
     pub attempt: Attempt,
     pub at: Timestamp,
 }
 
 impl State {
-    pub(super) fn dispatch(&mut self, index: u64, entry: &Entry) -> Result<Reply, Refusal> {
-        let Entry { at, ref command, .. } = *entry;
+    pub(super) fn dispatch(&mut self, index: u64, entry: &LogEntry) -> Result<Reply, Refusal> {
+        let LogEntry { at, ref command, .. } = *entry;
         let author = &self.author_of(entry);
         let attempt = self.attempt_at(index);
-        let stamp = Stamp { attempt, at };
+        let stamp = EntryStamp { attempt, at };
         match command {
             Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers } => {
                 self.bootstrap(*cluster, ca_certificate, sealed_ca_key, first, *listed_servers, at)
@@ -104,9 +104,12 @@ impl State {
             Command::ReportCopy { node, instance, attempt: reported, report } => {
                 Ok(self.report_copy(*node, instance, *reported, report, stamp))
             }
-            Command::MoveVolumes { instance, to, force, bandwidth_mib } => {
-                self.move_volumes(instance, *to, Handover::Move { force: *force, bandwidth_mib: *bandwidth_mib }, stamp)
-            }
+            Command::MoveVolumes { instance, to, force, bandwidth_mib } => self.move_volumes(
+                instance,
+                *to,
+                VolumeHandover::Move { force: *force, bandwidth_mib: *bandwidth_mib },
+                stamp,
+            ),
             Command::AcceptCopy { instance, complete_at } => self.accept_copy(instance, *complete_at, attempt),
             Command::DrainVolumes { node } => Ok(self.drain_volumes(*node)),
             Command::Migrate { instance, to, bandwidth_mib } => {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use blixard_model::command::Entry;
+use blixard_model::command::LogEntry;
 use blixard_model::types::{InstanceId, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -137,7 +137,7 @@ impl State {
     }
 
     /// Records the entry's audit event, if any, before the events that the entry caused.
-    pub(super) fn record_audit_event(&mut self, entry: &Entry) {
+    pub(super) fn record_audit_event(&mut self, entry: &LogEntry) {
         if let Some(action) = entry.request.as_ref().and_then(|request| request.action.clone()) {
             self.dirty.new_events.insert(0, EventKind::Audit(action));
         }

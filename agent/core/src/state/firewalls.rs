@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use blixard_model::firewall::{FirewallDirectory, FirewallReport, Policy, ResolvedRule};
+use blixard_model::firewall::{FirewallDirectory, FirewallPolicy, FirewallReport, ResolvedRule};
 use blixard_model::manifest::{Direction, Manifest, Rule, Service};
 use blixard_model::types::{AddressSet, Hash, Interval, NodeId, Prefix, RulePeer, VmName};
 
@@ -21,7 +21,7 @@ fn prefixes(text: &str) -> AddressSet {
     text.split(' ').map(|one| one.parse::<Prefix>().expect("the prefix is a constant")).collect()
 }
 
-pub struct Resolver<'a> {
+pub struct RuleResolver<'a> {
     state: &'a State,
     pub manifest: &'a Manifest,
     pub hosts: AddressSet,
@@ -78,11 +78,11 @@ impl State {
     }
 
     /// Returns `None` before the first manifest.
-    pub fn resolver(&self) -> Option<Resolver<'_>> {
+    pub fn resolver(&self) -> Option<RuleResolver<'_>> {
         let manifest = self.manifest_outline()?;
         let own = self.reserved_addresses().hosts.into_keys().map(Interval::from);
         let hosts = own.chain(manifest.private_networks.values().flat_map(|network| network.subnet.hosts())).collect();
-        Some(Resolver { state: self, manifest, internet: internet(manifest, &hosts), hosts })
+        Some(RuleResolver { state: self, manifest, internet: internet(manifest, &hosts), hosts })
     }
 
     pub fn firewall_directory(&self, node: NodeId) -> FirewallDirectory {
@@ -138,14 +138,18 @@ fn internet(manifest: &Manifest, hosts: &AddressSet) -> AddressSet {
     all.without(&prefixes(NOT_PUBLIC)).without(&own).without(&sites)
 }
 
-impl Resolver<'_> {
-    pub fn policy(&self, vm: &VmName) -> Policy {
+impl RuleResolver<'_> {
+    pub fn policy(&self, vm: &VmName) -> FirewallPolicy {
         let rules = Direction::ALL.into_iter().filter_map(|direction| {
             let declared = self.manifest.firewall_rules(vm, direction)?;
             Some((direction, declared.iter().map(|rule| self.resolve(rule, direction)).collect()))
         });
         let declared = self.manifest.firewalls.get(vm).into_iter().flat_map(|own| own.addresses.iter().copied());
-        Policy { rules: rules.collect(), declared_addresses: declared.collect(), translated: self.translated(vm) }
+        FirewallPolicy {
+            rules: rules.collect(),
+            declared_addresses: declared.collect(),
+            translated: self.translated(vm),
+        }
     }
 
     fn resolve(&self, rule: &Rule, direction: Direction) -> ResolvedRule {

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use blixard_model::command::Reply;
 use blixard_model::manifest::Service;
 use blixard_model::refusal::Refusal;
-use blixard_model::service::floating::{Decision, Holder, HolderLease};
+use blixard_model::service::floating::{FloatingDecision, Holder, HolderLease};
 use blixard_model::types::{Attempt, Failover, NodeId, VmName};
 
 use super::{ManualFailoverReason, NodeEvent, State};
@@ -58,11 +58,11 @@ impl State {
     pub(super) fn decide_floating(
         &mut self,
         address: Ipv4Addr,
-        decision: Decision,
+        decision: FloatingDecision,
         attempt: Attempt,
     ) -> Result<Reply, Refusal> {
         match (decision, self.holders().get(&address).copied()) {
-            (Decision::Assign(node, failover), None) => {
+            (FloatingDecision::Assign(node, failover), None) => {
                 self.check_none_absent()?;
                 let member = self.member(node)?;
                 if !self.is_alive(node) {
@@ -78,7 +78,7 @@ impl State {
                 self.holders_mut().insert(address, Holder { node, attempt, lease, is_releasing: false });
                 self.record_node_event(node, NodeEvent::AddressAssigned(address));
             }
-            (Decision::Release(released), Some(holder)) if holder.attempt == released => {
+            (FloatingDecision::Release(released), Some(holder)) if holder.attempt == released => {
                 self.holders_mut().insert(address, Holder { is_releasing: true, ..holder });
             }
             _ => {}

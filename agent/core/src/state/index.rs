@@ -20,9 +20,9 @@ mod rules;
 mod standbys;
 mod tasks;
 
-use migrations::Migrations;
+use migrations::MigrationIndex;
 use queue::QueueOrder;
-use rules::Rules;
+use rules::RuleIndex;
 use standbys::Standbys;
 use tasks::TaskQueues;
 
@@ -33,7 +33,7 @@ pub(super) struct Indexes {
     tasks: ResourceLedger<TaskId>,
     disks: DiskLedger,
     standbys: Standbys,
-    migrations: Migrations,
+    migrations: MigrationIndex,
     /// The placed instances that need updating or moving.
     outdated: BTreeSet<InstanceId>,
     /// The unplaced instances that should run.
@@ -57,7 +57,7 @@ pub(super) struct Indexes {
     priorities: BTreeMap<InstanceId, Priority>,
     /// The declared disk limits of the instances that were placed with others.
     disk_limits: BTreeMap<InstanceId, DiskLimits>,
-    rules: Rules,
+    rules: RuleIndex,
     runners: UndeclaredRunners,
     task_queues: TaskQueues,
     pub servers: BTreeSet<NodeId>,

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_model::manifest::{HostPorts, Manifest, PrivateNetwork, PrivateNetworks, Protocol, Violation};
-use blixard_model::network::{Directory, Location, Network, PathFault, Peer, SINCE, Tunnel};
+use blixard_model::network::{Directory, Location, Network, PathFault, SINCE, TunnelPeer, TunnelRegistration};
 use blixard_model::refusal::Refusal;
 use blixard_model::service::ServiceDirectory;
 use blixard_model::types::{Address, HostSlot, Need, NetworkName, NodeId, Subnet, Timestamp, VmName};
@@ -27,7 +27,7 @@ impl State {
         times.last()
     }
 
-    pub fn tunnel(&self, node: NodeId) -> Option<&Tunnel> {
+    pub fn tunnel(&self, node: NodeId) -> Option<&TunnelRegistration> {
         self.node_info(node)?.tunnel.as_deref()
     }
 
@@ -160,8 +160,8 @@ impl State {
         self.placed_on(node).chain(self.migrations_on(node)).map(|id| id.vm.clone()).collect()
     }
 
-    fn peer(&self, node: NodeId, other: NodeId) -> Option<Peer> {
-        Some(Peer {
+    fn peer(&self, node: NodeId, other: NodeId) -> Option<TunnelPeer> {
+        Some(TunnelPeer {
             slot: self.nodes[&other].slot?,
             endpoint: self.tunnel(other)?.endpoint,
             address: self.nodes[&other].address.clone(),

@@ -13,14 +13,14 @@ use super::events::{Event, EventKind, EventLog};
 use super::packed::Packed;
 use super::workload::vms::{RunnerKey, VmHeader};
 use super::{
-    Instance, Lease, ManifestRecord, Node, NodeLiveness, PendingManifest, ReleaseRecord, Rollout, State, Table, Task,
-    Token, Vm,
+    Instance, Lease, ManifestRecord, Node, NodeLiveness, PendingManifest, ReleaseRecord, Rollout, State, StateTable,
+    Task, Token, Vm,
 };
 
 /// A row to write, or to delete if `value` is `None`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RowChange {
-    pub table: Table,
+    pub table: StateTable,
     pub key: Vec<u8>,
     pub value: Option<Arc<[u8]>>,
 }
@@ -69,7 +69,7 @@ pub(super) struct Dirty {
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read row {key:02x?} of table {table}", table = .table.name())]
 pub struct RowError {
-    pub table: Table,
+    pub table: StateTable,
     pub key: Vec<u8>,
     #[source]
     pub why: Unreadable,
@@ -82,99 +82,99 @@ impl State {
         let mut put = |table, key: Vec<u8>, value: Option<Arc<[u8]>>| changes.push(RowChange { table, key, value });
 
         if dirty.cluster {
-            put(Table::Cluster, Vec::new(), row(self.cluster.as_ref()));
+            put(StateTable::Cluster, Vec::new(), row(self.cluster.as_ref()));
         }
         if dirty.counters {
-            put(Table::Counters, Vec::new(), row(Some(&self.counters)));
+            put(StateTable::Counters, Vec::new(), row(Some(&self.counters)));
         }
         if dirty.consistency_check {
-            put(Table::Check, Vec::new(), row(self.consistency_check.as_ref()));
+            put(StateTable::Check, Vec::new(), row(self.consistency_check.as_ref()));
         }
         if dirty.rolling_reboot {
-            put(Table::Reboots, Vec::new(), row(self.rolling_reboot.as_ref()));
+            put(StateTable::Reboots, Vec::new(), row(self.rolling_reboot.as_ref()));
         }
 
         for id in dirty.nodes {
             // A node's info and lease have their own tables, so they are left out of this row.
             let node = self.nodes.get(&id).map(|node| Node { info: None, lease: Lease::default(), ..node.clone() });
-            put(Table::Nodes, number(id.0), row(node.as_ref()));
+            put(StateTable::Nodes, number(id.0), row(node.as_ref()));
         }
         for id in dirty.node_infos {
             let info = self.nodes.get(&id).and_then(|node| node.info.as_ref());
-            put(Table::Workers, number(id.0), row(info));
+            put(StateTable::Workers, number(id.0), row(info));
         }
         for id in dirty.node_liveness {
-            put(Table::WorkerStatus, number(id.0), row(self.node_liveness.get(&id)));
+            put(StateTable::WorkerStatus, number(id.0), row(self.node_liveness.get(&id)));
         }
 
         for name in dirty.vms {
-            put(Table::Vms, text(&name), self.vms.get(&name).map(Packed::bytes));
+            put(StateTable::Vms, text(&name), self.vms.get(&name).map(Packed::bytes));
         }
         for id in dirty.instances {
             // An instance with only default values needs no row, because its VM implies it.
             let instance = self.instances.get(&id).filter(|instance| **instance != Instance::default());
-            put(Table::Placements, text(&id), row(instance));
+            put(StateTable::Placements, text(&id), row(instance));
         }
         for id in dirty.tasks {
-            put(Table::Tasks, number(id.0), row(self.tasks.get(&id)));
+            put(StateTable::Tasks, number(id.0), row(self.tasks.get(&id)));
         }
 
         for index in dirty.manifests {
-            put(Table::Manifests, number(index), row(self.manifests.get(&index)));
+            put(StateTable::Manifests, number(index), row(self.manifests.get(&index)));
         }
         for id in dirty.pending_manifests {
-            put(Table::Held, number(id.0), row(self.pending_manifests.get(&id)));
+            put(StateTable::Held, number(id.0), row(self.pending_manifests.get(&id)));
         }
         for hash in &dirty.manifest_contents {
-            put(Table::ManifestContents, text(hash), row(self.manifest_contents.by_manifest.get(hash)));
+            put(StateTable::ManifestContents, text(hash), row(self.manifest_contents.by_manifest.get(hash)));
         }
         for hash in &dirty.manifest_parts {
-            put(Table::ManifestParts, text(hash), self.manifest_contents.parts.get(hash).map(Packed::bytes));
+            put(StateTable::ManifestParts, text(hash), self.manifest_contents.parts.get(hash).map(Packed::bytes));
         }
 
         for id in dirty.tokens {
-            put(Table::Tokens, number(id.0), row(self.tokens.get(&id)));
+            put(StateTable::Tokens, number(id.0), row(self.tokens.get(&id)));
         }
         for id in dirty.leases {
             let lease = self.nodes.get(&id).map(|node| node.lease).filter(|lease| *lease != Lease::default());
-            put(Table::Leases, number(id.0), row(lease.as_ref()));
+            put(StateTable::Leases, number(id.0), row(lease.as_ref()));
         }
         for event in dirty.events {
-            put(Table::Events, number(event), self.events.row(event).map(Packed::bytes));
+            put(StateTable::Events, number(event), self.events.row(event).map(Packed::bytes));
         }
 
         for id in dirty.retained_volumes {
-            put(Table::Kept, text(&id), row(self.retained_volumes.get(&id)));
+            put(StateTable::Kept, text(&id), row(self.retained_volumes.get(&id)));
         }
         for id in dirty.directories {
-            put(Table::Directories, number(id.0), row(self.directories.get(&id)));
+            put(StateTable::Directories, number(id.0), row(self.directories.get(&id)));
         }
 
         for name in dirty.rollouts {
-            put(Table::Rollouts, text(&name), row::<Rollout>(self.rollouts.get(&name)));
+            put(StateTable::Rollouts, text(&name), row::<Rollout>(self.rollouts.get(&name)));
         }
         for name in dirty.previous_specs {
-            put(Table::Earlier, text(&name), self.previous_specs.get(&name).map(Packed::bytes));
+            put(StateTable::Earlier, text(&name), self.previous_specs.get(&name).map(Packed::bytes));
         }
         for name in dirty.releases {
-            put(Table::Releases, text(&name), self.releases.get(&name).map(Packed::bytes));
+            put(StateTable::Releases, text(&name), self.releases.get(&name).map(Packed::bytes));
         }
 
         for name in dirty.last_scheduled {
-            put(Table::Occasions, text(&name), row(self.last_scheduled.get(&name)));
+            put(StateTable::Occasions, text(&name), row(self.last_scheduled.get(&name)));
         }
         for id in dirty.saved_files {
-            put(Table::Files, text(&id), row(self.saved_files.get(&id)));
+            put(StateTable::Files, text(&id), row(self.saved_files.get(&id)));
         }
         for name in dirty.users {
-            put(Table::Users, text(&name), row(self.users.get(&name)));
+            put(StateTable::Users, text(&name), row(self.users.get(&name)));
         }
         for id in dirty.traces {
-            put(Table::Traces, text(&id), row(self.traces.get(&id)));
+            put(StateTable::Traces, text(&id), row(self.traces.get(&id)));
         }
         #[cfg(feature = "next-level")]
         for id in dirty.upgrade_probes {
-            put(Table::Greetings, number(id.0), row(self.upgrade_probes.get(&id)));
+            put(StateTable::Greetings, number(id.0), row(self.upgrade_probes.get(&id)));
         }
 
         changes
@@ -222,7 +222,7 @@ impl State {
 
     /// Returns the current row of client sessions.
     pub fn sessions_row(&self) -> RowChange {
-        RowChange { table: Table::Sessions, key: Vec::new(), value: row(Some(&self.sessions)) }
+        RowChange { table: StateTable::Sessions, key: Vec::new(), value: row(Some(&self.sessions)) }
     }
 
     /// Builds a state from rows in any order.
@@ -230,7 +230,7 @@ impl State {
     /// # Errors
     /// Returns the first row that cannot be decoded.
     pub fn from_rows(
-        rows: impl IntoIterator<Item = (Table, impl AsRef<[u8]>, impl AsRef<[u8]>)>,
+        rows: impl IntoIterator<Item = (StateTable, impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Result<Self, RowError> {
         let mut loader = StateLoader::default();
         rows.into_iter().for_each(|(table, key, value)| loader.add(table, key.as_ref(), value.as_ref()));
@@ -262,14 +262,14 @@ pub struct StateLoader {
 }
 
 /// Decoding errors are reported by [`StateLoader::finish`].
-impl<'a> Extend<(Table, &'a [u8], &'a [u8])> for StateLoader {
-    fn extend<T: IntoIterator<Item = (Table, &'a [u8], &'a [u8])>>(&mut self, rows: T) {
+impl<'a> Extend<(StateTable, &'a [u8], &'a [u8])> for StateLoader {
+    fn extend<T: IntoIterator<Item = (StateTable, &'a [u8], &'a [u8])>>(&mut self, rows: T) {
         rows.into_iter().for_each(|(table, key, value)| self.add(table, key, value));
     }
 }
 
 impl StateLoader {
-    fn add(&mut self, table: Table, key: &[u8], value: &[u8]) {
+    fn add(&mut self, table: StateTable, key: &[u8], value: &[u8]) {
         if let Err(why) = self.decode_row(table, key, value)
             && self.error.is_none()
         {
@@ -277,46 +277,46 @@ impl StateLoader {
         }
     }
 
-    fn decode_row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), Unreadable> {
+    fn decode_row(&mut self, table: StateTable, key: &[u8], value: &[u8]) -> Result<(), Unreadable> {
         match table {
-            Table::Cluster => self.state.cluster = Some(format::decode_row(value)?),
-            Table::Counters => self.state.counters = format::decode_row(value)?,
-            Table::Check => self.state.consistency_check = Some(format::decode_row(value)?),
-            Table::Reboots => self.state.rolling_reboot = Some(format::decode_row(value)?),
-            Table::Sessions => self.state.sessions = format::decode_row(value)?,
-            Table::Workers => put(&mut self.node_infos, node_key(key), value)?,
-            Table::Nodes => put(&mut self.nodes, node_key(key), value)?,
-            Table::WorkerStatus => put(&mut self.node_liveness, node_key(key), value)?,
-            Table::Held => put(&mut self.pending_manifests, node_key(key), value)?,
-            Table::Vms => {
+            StateTable::Cluster => self.state.cluster = Some(format::decode_row(value)?),
+            StateTable::Counters => self.state.counters = format::decode_row(value)?,
+            StateTable::Check => self.state.consistency_check = Some(format::decode_row(value)?),
+            StateTable::Reboots => self.state.rolling_reboot = Some(format::decode_row(value)?),
+            StateTable::Sessions => self.state.sessions = format::decode_row(value)?,
+            StateTable::Workers => put(&mut self.node_infos, node_key(key), value)?,
+            StateTable::Nodes => put(&mut self.nodes, node_key(key), value)?,
+            StateTable::WorkerStatus => put(&mut self.node_liveness, node_key(key), value)?,
+            StateTable::Held => put(&mut self.pending_manifests, node_key(key), value)?,
+            StateTable::Vms => {
                 let name: VmName = text_key(key)?;
                 let vm: Packed<Vm> = Packed::from_row(value)?;
                 self.runners.extend(vm.header::<VmHeader>().runner_keys(&name));
                 self.vms.push((name, vm));
             }
-            Table::Placements => put(&mut self.instances, text_key(key), value)?,
-            Table::Tasks => put(&mut self.tasks, number_key(key).map(TaskId), value)?,
-            Table::Manifests => put(&mut self.manifests, number_key(key), value)?,
-            Table::Tokens => put(&mut self.tokens, number_key(key).map(TokenId), value)?,
-            Table::Leases => put(&mut self.leases, node_key(key), value)?,
-            Table::Events => self.events.push((number_key(key)?, Packed::from_row(value)?)),
-            Table::Kept => _ = self.state.retained_volumes.insert(text_key(key)?, format::decode_row(value)?),
-            Table::Directories => _ = self.state.directories.insert(node_key(key)?, format::decode_row(value)?),
-            Table::Rollouts => _ = self.state.rollouts.insert(text_key(key)?, format::decode_row(value)?),
-            Table::Earlier => _ = self.state.previous_specs.insert(text_key(key)?, Packed::from_row(value)?),
-            Table::Releases => self.releases.push((text_key(key)?, Packed::from_row(value)?)),
-            Table::Occasions => _ = self.state.last_scheduled.insert(text_key(key)?, format::decode_row(value)?),
-            Table::Files => _ = self.state.saved_files.insert(text_key(key)?, format::decode_row(value)?),
-            Table::Users => _ = self.state.users.insert(text_key(key)?, format::decode_row(value)?),
-            Table::Traces => _ = self.state.traces.insert(text_key(key)?, format::decode_row(value)?),
-            Table::ManifestContents => {
+            StateTable::Placements => put(&mut self.instances, text_key(key), value)?,
+            StateTable::Tasks => put(&mut self.tasks, number_key(key).map(TaskId), value)?,
+            StateTable::Manifests => put(&mut self.manifests, number_key(key), value)?,
+            StateTable::Tokens => put(&mut self.tokens, number_key(key).map(TokenId), value)?,
+            StateTable::Leases => put(&mut self.leases, node_key(key), value)?,
+            StateTable::Events => self.events.push((number_key(key)?, Packed::from_row(value)?)),
+            StateTable::Kept => _ = self.state.retained_volumes.insert(text_key(key)?, format::decode_row(value)?),
+            StateTable::Directories => _ = self.state.directories.insert(node_key(key)?, format::decode_row(value)?),
+            StateTable::Rollouts => _ = self.state.rollouts.insert(text_key(key)?, format::decode_row(value)?),
+            StateTable::Earlier => _ = self.state.previous_specs.insert(text_key(key)?, Packed::from_row(value)?),
+            StateTable::Releases => self.releases.push((text_key(key)?, Packed::from_row(value)?)),
+            StateTable::Occasions => _ = self.state.last_scheduled.insert(text_key(key)?, format::decode_row(value)?),
+            StateTable::Files => _ = self.state.saved_files.insert(text_key(key)?, format::decode_row(value)?),
+            StateTable::Users => _ = self.state.users.insert(text_key(key)?, format::decode_row(value)?),
+            StateTable::Traces => _ = self.state.traces.insert(text_key(key)?, format::decode_row(value)?),
+            StateTable::ManifestContents => {
                 self.state.manifest_contents.by_manifest.insert(text_key(key)?, format::decode_row(value)?);
             }
-            Table::ManifestParts => {
+            StateTable::ManifestParts => {
                 self.state.manifest_contents.parts.insert(text_key(key)?, Packed::from_row(value)?);
             }
             #[cfg(feature = "next-level")]
-            Table::Greetings => _ = self.state.upgrade_probes.insert(node_key(key)?, format::decode_row(value)?),
+            StateTable::Greetings => _ = self.state.upgrade_probes.insert(node_key(key)?, format::decode_row(value)?),
         }
         Ok(())
     }
@@ -346,10 +346,10 @@ impl StateLoader {
         state.events = EventLog::from_rows(self.events);
 
         for (id, info) in node_infos {
-            state.nodes.get_mut(&id).ok_or_else(|| orphan_row_error(Table::Workers, id))?.info = Some(info);
+            state.nodes.get_mut(&id).ok_or_else(|| orphan_row_error(StateTable::Workers, id))?.info = Some(info);
         }
         for (id, lease) in leases {
-            state.nodes.get_mut(&id).ok_or_else(|| orphan_row_error(Table::Leases, id))?.lease = lease;
+            state.nodes.get_mut(&id).ok_or_else(|| orphan_row_error(StateTable::Leases, id))?.lease = lease;
         }
 
         state.instances = all_instances(instances, &state);
@@ -382,7 +382,7 @@ fn row<T: Serialize>(value: Option<&T>) -> Option<Arc<[u8]>> {
 }
 
 /// Returns the error for a row that refers to an unknown node.
-fn orphan_row_error(table: Table, node: NodeId) -> RowError {
+fn orphan_row_error(table: StateTable, node: NodeId) -> RowError {
     RowError { table, key: number(node.0), why: Unreadable::Damaged }
 }
 

@@ -6,10 +6,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use blixard_model::command::CheckFinding;
 use blixard_model::health::Health;
 use blixard_model::manifest::services::{Protocol, ServiceViolation, invalid};
-use blixard_model::manifest::{InvalidField, Manifest, Service, Services};
+use blixard_model::manifest::{DeclaredServices, InvalidField, Manifest, Service};
 use blixard_model::network::PathFault;
 use blixard_model::refusal::Refusal;
-use blixard_model::service::{Backends, Departure, Replica, ServiceDirectory, ServiceReport, StopDelay};
+use blixard_model::service::{Backends, ServiceDeparture, ServiceDirectory, ServiceReplica, ServiceReport, StopDelay};
 use blixard_model::types::{AddressRange, InstanceId, NodeId, VmName};
 use blixard_model::unit::VmUnit;
 
@@ -33,8 +33,8 @@ enum Prospect {
 }
 
 impl State {
-    pub fn services(&self) -> &Services {
-        const NONE: &Services = &Services::new();
+    pub fn services(&self) -> &DeclaredServices {
+        const NONE: &DeclaredServices = &DeclaredServices::new();
         self.manifest_outline().map_or(NONE, |manifest| &manifest.services)
     }
 
@@ -199,7 +199,7 @@ impl State {
         let is_private = self.is_private(service);
         let replicas = self.instances_of(vm).filter_map(|(id, instance)| {
             let placement = instance.placement.as_deref()?;
-            Some(Replica {
+            Some(ServiceReplica {
                 number: id.replica,
                 ip: self.replica_address(service, instance, placement)?,
                 is_ready: is_ready(placement),
@@ -223,7 +223,7 @@ impl State {
     }
 
     /// Returns the replicas that have left their services, with their hosts.
-    pub(super) fn departures(&self) -> impl Iterator<Item = (NodeId, Departure)> {
+    pub(super) fn departures(&self) -> impl Iterator<Item = (NodeId, ServiceDeparture)> {
         self.services().keys().flat_map(|vm| self.instances_of(vm)).filter_map(|(_, instance)| {
             let placement = instance.placement.as_ref()?;
             Some((placement.node, departure(placement)?))
@@ -242,12 +242,12 @@ impl State {
         departure.is_some_and(|departure| !self.is_departure_finished(&departure))
     }
 
-    fn is_departure_finished(&self, departure: &Departure) -> bool {
+    fn is_departure_finished(&self, departure: &ServiceDeparture) -> bool {
         self.unconfirmed(departure).next().is_none() && self.unconfirmed(&departure.finished()).next().is_none()
     }
 
     /// Returns the hosts that have yet to report a departure. An unreachable one may only be slow, until its lease ends.
-    fn unconfirmed(&self, departure: &Departure) -> impl Iterator<Item = NodeId> {
+    fn unconfirmed(&self, departure: &ServiceDeparture) -> impl Iterator<Item = NodeId> {
         let forwarding = self.nodes.iter().filter(|(id, node)| self.is_alive(**id) || node.lease.arming().is_some());
         forwarding
             .map(|(id, _)| *id)
@@ -294,11 +294,11 @@ fn highest_free(range: AddressRange, taken: &BTreeSet<IpAddr>) -> Option<Ipv4Add
     (first..=last).rfind(|ip| !taken.contains(&IpAddr::V4(*ip)))
 }
 
-fn departure(placement: &Placement) -> Option<Departure> {
+fn departure(placement: &Placement) -> Option<ServiceDeparture> {
     let is_stop = placement.stopping;
     let is_update = placement.health() == Health::Starting && !placement.replaced_runners.is_empty();
     let generation = placement.unit.generation;
-    (is_stop || is_update).then(|| Departure { instance: placement.unit.instance.clone(), generation, is_stop })
+    (is_stop || is_update).then(|| ServiceDeparture { instance: placement.unit.instance.clone(), generation, is_stop })
 }
 
 fn refusal(vm: &VmName, field: &str, violation: ServiceViolation) -> Refusal {

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_model::command::{CommandResponse, Reply, Request};
+use blixard_model::command::{CommandResponse, Reply, RequestIdentity};
 use blixard_model::types::ClientId;
 use serde::{Deserialize, Serialize};
 
@@ -52,7 +52,7 @@ pub(super) enum SessionLookup {
 }
 
 impl Sessions {
-    pub(super) fn look_up(&self, index: u64, request: &Request) -> SessionLookup {
+    pub(super) fn look_up(&self, index: u64, request: &RequestIdentity) -> SessionLookup {
         if index > request.until {
             return SessionLookup::Expired;
         }
@@ -66,7 +66,7 @@ impl Sessions {
         }
     }
 
-    pub(super) fn record(&mut self, index: u64, request: &Request, reply: Reply) {
+    pub(super) fn record(&mut self, index: u64, request: &RequestIdentity, reply: Reply) {
         let session = self.clients.entry(request.client).or_default();
         self.by_index.remove(&session.last);
         self.by_index.insert(index, request.client);
@@ -101,15 +101,15 @@ mod tests {
 
     const CLIENT: ClientId = ClientId(7);
 
-    fn request(sequence: u64, answered: u64) -> Request {
-        Request::new(CLIENT, sequence, answered, 1000 + SESSION_WINDOW)
+    fn request(sequence: u64, answered: u64) -> RequestIdentity {
+        RequestIdentity::new(CLIENT, sequence, answered, 1000 + SESSION_WINDOW)
     }
 
     fn reply(number: u64) -> Reply {
         Reply::Task(TaskId(number))
     }
 
-    fn cached_response(index: u64, sessions: &Sessions, request: &Request) -> Option<(u64, Reply)> {
+    fn cached_response(index: u64, sessions: &Sessions, request: &RequestIdentity) -> Option<(u64, Reply)> {
         match sessions.look_up(index, request) {
             SessionLookup::New => None,
             SessionLookup::Duplicate(CommandResponse { index, reply }) => Some((index, reply)),
@@ -141,10 +141,10 @@ mod tests {
     fn an_evicted_client_cannot_replay_an_old_request() {
         let mut sessions = Sessions::default();
         sessions.record(1000, &request(1, 1), reply(1));
-        let other = Request::new(ClientId(8), 1, 1, u64::MAX);
+        let other = RequestIdentity::new(ClientId(8), 1, 1, u64::MAX);
         sessions.record(1000 + SESSION_WINDOW, &other, reply(2));
         assert!(sessions.clients.contains_key(&CLIENT));
-        sessions.record(1001 + SESSION_WINDOW, &Request { sequence: 2, ..other }, reply(3));
+        sessions.record(1001 + SESSION_WINDOW, &RequestIdentity { sequence: 2, ..other }, reply(3));
         assert!(!sessions.clients.contains_key(&CLIENT));
         assert_eq!(cached_response(1002 + SESSION_WINDOW, &sessions, &request(1, 1)), Some((0, Reply::Expired)));
     }
@@ -170,11 +170,11 @@ mod tests {
     fn the_least_recently_active_clients_are_evicted_at_the_limit() {
         let mut sessions = Sessions::default();
         for number in 1..=MAX_CLIENTS as u64 + 10 {
-            let request = Request::new(ClientId(number.into()), 1, 1, SESSION_WINDOW);
+            let request = RequestIdentity::new(ClientId(number.into()), 1, 1, SESSION_WINDOW);
             sessions.record(number, &request, reply(1));
         }
         assert_eq!((sessions.clients.len(), sessions.by_index.len()), (MAX_CLIENTS, MAX_CLIENTS));
-        let first = Request::new(ClientId(1), 1, 1, SESSION_WINDOW);
+        let first = RequestIdentity::new(ClientId(1), 1, 1, SESSION_WINDOW);
         assert_eq!(cached_response(5000, &sessions, &first), Some((0, Reply::Expired)), "the session was evicted");
     }
 }

@@ -7,7 +7,7 @@ use crate::state::replay::levels::{ROLLOUTS_SINCE, VOLUMES_SINCE};
 
 /// A table of the store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum Table {
+pub enum StateTable {
     /// One row, with an empty key.
     Cluster,
     /// One row, with an empty key.
@@ -52,7 +52,7 @@ pub enum Table {
     Greetings,
 }
 
-impl Table {
+impl StateTable {
     pub const ALL: [Self; if cfg!(feature = "next-level") { 28 } else { 27 }] = [
         Self::Cluster,
         Self::Counters,

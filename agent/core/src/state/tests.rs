@@ -106,7 +106,7 @@ fn a_repeated_report_changes_no_row() {
     let command = Command::Report { node: NodeId(1), vms: vec![report], tasks: vec![] };
     fixture.propose(command.clone());
     assert_eq!(fixture.placement("web-0").unwrap().message.chars().count(), MAX_MESSAGE_CHARS);
-    let entry = Entry { at: Timestamp(99), decided_in: None, request: None, command };
+    let entry = LogEntry { at: Timestamp(99), decided_in: None, request: None, command };
     assert_eq!(fixture.state.apply(fixture.index + 1, TERM, &entry).changes, []);
 }
 
@@ -373,7 +373,7 @@ proptest! {
         }
         let mut replayed = State::default();
         for (index, entry) in (1..).zip(&fixture.log) {
-            let read = Entry::decode(&entry.encode()).expect("what was encoded decodes");
+            let read = LogEntry::decode(&entry.encode()).expect("what was encoded decodes");
             replayed.apply(index, TERM, &read);
         }
         prop_assert_eq!(replayed, fixture.state);

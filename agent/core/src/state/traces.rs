@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use blixard_model::command::{Entry, TraceParent};
+use blixard_model::command::{LogEntry, TraceParent};
 use blixard_model::types::{InstanceId, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +28,7 @@ impl State {
     }
 
     /// Starts and ends traces according to the rows that `entry` modified.
-    pub(super) fn update_traces(&mut self, entry: &Entry) {
+    pub(super) fn update_traces(&mut self, entry: &LogEntry) {
         let action = entry.request.as_ref().filter(|request| request.action.is_some());
         let trace = action.and_then(|action| action.trace).map(|parent| ActiveTrace { parent, since: entry.at });
         if trace.is_none() && self.traces.is_empty() {
@@ -94,7 +94,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use blixard_model::command::{AuditAction, Command, InstancePhase, Request};
+    use blixard_model::command::{AuditAction, Command, InstancePhase, RequestIdentity};
     use blixard_model::types::{Availability, ClientId, NodeId};
 
     use super::super::tests::{Fixture, TERM, id, vm};
@@ -105,10 +105,11 @@ mod tests {
     /// Applies `command` as a user action and returns the kinds of the resulting events.
     fn apply_user_action(fixture: &mut Fixture, command: Command) -> Vec<&'static str> {
         let action = Some(Box::new(AuditAction { user: "oncall".to_owned(), ..AuditAction::default() }));
-        let request = Some(Request { action, trace: Some(PARENT), ..Request::new(ClientId(1), 1, 1, 1000) });
+        let request =
+            Some(RequestIdentity { action, trace: Some(PARENT), ..RequestIdentity::new(ClientId(1), 1, 1, 1000) });
         let before = fixture.state.newest_event();
         fixture.index += 1;
-        let entry = Entry { at: Timestamp(0), decided_in: None, request, command };
+        let entry = LogEntry { at: Timestamp(0), decided_in: None, request, command };
         // Bypass `apply`: the fixture compares the state with its rows, which do not include sessions.
         let reply = fixture.state.execute(fixture.index, TERM, &entry);
         let outcome =

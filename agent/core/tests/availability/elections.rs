@@ -1,6 +1,6 @@
 //! Elections end, and soon.
 
-use blixard_core::driver::{Membership, Message, Recovered, Role, Settings};
+use blixard_core::driver::{DriverSettings, Membership, Message, RaftRole, Recovered};
 use blixard_model::types::RaftId;
 use blixard_testkit::log_image::Image;
 use blixard_testkit::sim::raft::Replica;
@@ -49,7 +49,7 @@ fn a_voter_campaigns_in_place_of_a_candidate_that_gives_up() {
     let membership = Membership { voters: [1, 2, 3].map(RaftId).into(), ..Membership::default() };
     let checkpoint = Recovered { membership, ..Recovered::default() }.checkpoint();
     let mut log = Image::default();
-    let mut voter = Replica::start(Settings::new(RaftId(1), 0), &log, checkpoint);
+    let mut voter = Replica::start(DriverSettings::new(RaftId(1), 0), &log, checkpoint);
     let mut is_granted = |voter: &mut Replica, kind: MessageType, term| {
         voter.driver.step(Message { msg_type: kind.into(), from: 2, to: 1, term, ..Message::default() }).unwrap();
         let mut sent = voter.next_batch().map_or_default(|batch| batch.send);
@@ -59,7 +59,7 @@ fn a_voter_campaigns_in_place_of_a_candidate_that_gives_up() {
     assert!(is_granted(&mut voter, MessageType::MsgRequestVote, 1));
     assert!(!is_granted(&mut voter, MessageType::MsgRequestPreVote, 2));
     voter.driver.tick();
-    assert_eq!(voter.driver.soft_state().role, Role::Candidate);
+    assert_eq!(voter.driver.soft_state().role, RaftRole::Candidate);
     // It may lose because its log is shorter, and must then let the other server win.
     for from in [2, 3] {
         let msg_type = MessageType::MsgRequestPreVoteResponse.into();

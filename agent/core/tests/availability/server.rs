@@ -2,7 +2,9 @@
 
 use std::ops::RangeInclusive;
 
-use blixard_core::driver::{Checkpoint, Driver, Membership, Message, ReadId, ReadRounds, Role, Settings, Write};
+use blixard_core::driver::{
+    Checkpoint, Driver, DriverSettings, Membership, Message, RaftRole, ReadId, ReadRounds, WalWrite,
+};
 use blixard_model::types::RaftId;
 use blixard_testkit::log_image::Image;
 use blixard_testkit::random::Random;
@@ -52,7 +54,7 @@ pub struct Server {
     mutation: Mutation,
     replica: Replica,
     /// When the sync in progress ends, and its writes.
-    syncing: Option<(Millis, Vec<Write>)>,
+    syncing: Option<(Millis, Vec<WalWrite>)>,
     rounds: ReadRounds<Batch>,
     last_round: Option<ReadId>,
     queued: Vec<Renewal>,
@@ -61,7 +63,7 @@ pub struct Server {
 }
 
 impl Server {
-    pub fn start(mut settings: Settings, mutation: Mutation, disk: &Disk, membership: Membership) -> Self {
+    pub fn start(mut settings: DriverSettings, mutation: Mutation, disk: &Disk, membership: Membership) -> Self {
         if mutation == Mutation::ShortElectionTimeout {
             settings.election_ticks = 20;
         }
@@ -83,7 +85,7 @@ impl Server {
     }
 
     fn is_leader(&self) -> bool {
-        self.replica.driver.soft_state().role == Role::Leader
+        self.replica.driver.soft_state().role == RaftRole::Leader
     }
 
     /// Returns whether this server is the leader and has applied an entry of its term.
@@ -112,7 +114,7 @@ impl Server {
     pub fn tick(&mut self, now: Millis, disk: &mut Disk, random: &mut Random) {
         self.driver().tick();
         if let Some((_, writes)) = self.syncing.take_if(|(ends, _)| *ends <= now) {
-            let Ok(durable) = Write::write_all(writes, &mut disk.log);
+            let Ok(durable) = WalWrite::write_all(writes, &mut disk.log);
             let messages = self.replica.persisted(durable.expect("there was a write"));
             self.send(messages);
         }
@@ -123,7 +125,7 @@ impl Server {
         if self.syncing.is_none() && !self.replica.writes.is_empty() {
             let writes = std::mem::take(&mut self.replica.writes);
             let sync_time = random.between(*disk.sync_time.start(), *disk.sync_time.end());
-            let ends = if writes.iter().any(Write::needs_sync) { now + sync_time } else { now };
+            let ends = if writes.iter().any(WalWrite::needs_sync) { now + sync_time } else { now };
             self.syncing = Some((ends, writes));
         }
     }

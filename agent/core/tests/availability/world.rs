@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use blixard_core::driver::{Driver, Membership, Settings};
+use blixard_core::driver::{Driver, DriverSettings, Membership};
 use blixard_core::lease::renewal::{RESPONSE_WAIT, RETRY_DELAY};
 use blixard_model::types::{LeaseTerms, RaftId};
 use blixard_testkit::log_image::Image;
@@ -84,7 +84,7 @@ impl World {
 
     pub fn start(&mut self, id: HostId, mutation: Mutation) {
         let membership = Membership { voters: self.disks.keys().copied().map(RaftId).collect(), ..<_>::default() };
-        let settings = Settings::new(RaftId(id), self.random.below(u64::MAX));
+        let settings = DriverSettings::new(RaftId(id), self.random.below(u64::MAX));
         self.servers.insert(id, Server::start(settings, mutation, &self.disks[&id], membership));
         self.refusing.remove(&id);
         self.leases.insert(id, Lease::default());

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use blixard_core::state::State;
-use blixard_model::fence::{CgroupState, Fence, Stage};
+use blixard_model::fence::{CgroupState, Fence, FenceStage};
 use blixard_model::types::{BootTime, ClusterEpoch, Failover, Generation, Hash, InstanceId, NodeEpoch, NodeId, RaftId};
 use blixard_model::unit::{Observed, ObservedVm, UnitChange, UnitPhase, VmUnit};
 use blixard_testkit::log_image::Image;
@@ -263,7 +263,8 @@ impl Host {
     /// Returns the units as the agent observes them.
     pub fn observed(&self) -> Observed {
         let stage = self.fence.as_ref().map(|process| process.fence.status().stage);
-        let armed = stage.and_then(|stage| if let Stage::Armed { epoch, .. } = stage { Some(epoch) } else { None });
+        let armed =
+            stage.and_then(|stage| if let FenceStage::Armed { epoch, .. } = stage { Some(epoch) } else { None });
         let mut observed = Observed { armed, ..Observed::default() };
         let frozen = self.units.iter().filter(|(_, unit)| unit.is_frozen);
         observed.suspended = frozen.map(|((instance, _), _)| instance.clone()).collect();

@@ -2,7 +2,7 @@
 
 use blixard_core::state::State;
 use blixard_model::command::{Command, Reply};
-use blixard_model::fence::Stage;
+use blixard_model::fence::FenceStage;
 use blixard_model::types::{BootTime, Failover, InstanceId};
 
 use super::host::{Host, UnitName};
@@ -84,7 +84,7 @@ impl Checker {
         let seed = self.seed;
         // The fence may have been killed since.
         let Some(process) = &host.fence else { return };
-        if let Stage::Armed { deadline: Some(deadline), .. } = process.fence.status().stage {
+        if let FenceStage::Armed { deadline: Some(deadline), .. } = process.fence.status().stage {
             // The response took a few milliseconds.
             let left = at.until(deadline);
             assert!(left.as_millis() > 990, "seed {seed}: {} starts {left:?} before its lease ends", name.0);

@@ -1,10 +1,10 @@
 //! Mutations: bugs injected into single components, each of which the simulation must detect.
 
-use blixard_core::driver::Position;
+use blixard_core::driver::LogPosition;
 use blixard_core::lease::renewal::RenewalStep;
 use blixard_core::reconcile::UnitAction;
-use blixard_core::state::{Cluster, Instance, Lease, State, Table};
-use blixard_model::command::{Command, Entry, Reply};
+use blixard_core::state::{ClusterRecord, Instance, Lease, State, StateTable};
+use blixard_model::command::{Command, LogEntry, Reply};
 use blixard_model::format;
 use blixard_model::types::{Availability, Failover, InstanceId, NodeId, Term};
 use blixard_model::unit::{Observed, UnitChange};
@@ -121,10 +121,12 @@ impl Mutation {
     pub fn initial_state(self, before: &State, begun: State) -> State {
         let phase = |node| before.nodes().get(&node).map_or_default(|member| member.lease.phase);
         match self {
-            Self::KeepsLeasesAfterRecovery => edited(&begun, Table::Leases, |key, lease: &mut Lease| {
+            Self::KeepsLeasesAfterRecovery => edited(&begun, StateTable::Leases, |key, lease: &mut Lease| {
                 lease.phase = phase(NodeId(u64::from_be_bytes(key.try_into().expect("the key is a node ID"))));
             }),
-            Self::ForgetsTheAbsent => edited(&begun, Table::Cluster, |_, cluster: &mut Cluster| cluster.absent.clear()),
+            Self::ForgetsTheAbsent => {
+                edited(&begun, StateTable::Cluster, |_, cluster: &mut ClusterRecord| cluster.absent.clear())
+            }
             _ => begun,
         }
     }
@@ -166,7 +168,7 @@ impl Mutation {
     }
 
     /// Applies an entry, or the entries that the mutation substitutes, and returns the last reply.
-    pub fn apply(self, state: &mut State, Position { index, term }: Position, entry: &Entry) -> Reply {
+    pub fn apply(self, state: &mut State, LogPosition { index, term }: LogPosition, entry: &LogEntry) -> Reply {
         let mut entries = self.entries(state, Term(term), entry.clone());
         let last = entries.pop().expect("there is at least one");
         for entry in entries {
@@ -175,7 +177,7 @@ impl Mutation {
         let reply = state.apply(index, Term(term), &last).answer.reply;
         if let (Command::Place { instance, .. }, Self::PlacesAsDeclared) = (&entry.command, self) {
             let declared = state.declaring_vm(instance).map_or_default(|vm| vm.spec.failover);
-            *state = edited(state, Table::Placements, |key, of: &mut Instance| {
+            *state = edited(state, StateTable::Placements, |key, of: &mut Instance| {
                 if key == instance.to_string().as_bytes()
                     && let Some(placement) = &mut of.placement
                 {
@@ -186,7 +188,7 @@ impl Mutation {
         reply
     }
 
-    fn entries(self, state: &State, term: Term, entry: Entry) -> Vec<Entry> {
+    fn entries(self, state: &State, term: Term, entry: LogEntry) -> Vec<LogEntry> {
         let mut entries = Vec::new();
         match (&entry.command, self) {
             (Command::Arm { node, .. }, Self::FreesManualOnArm)
@@ -208,11 +210,11 @@ impl Mutation {
                     let nonce = *nonce;
                     let machine = *machine;
                     let command = Command::Arm { node, expected: member.lease.epoch, nonce, machine };
-                    return vec![Entry { command, ..entry }];
+                    return vec![LogEntry { command, ..entry }];
                 }
             }
             (Command::Fence { .. }, Self::ForwardsDecisions) => {
-                return vec![Entry { decided_in: Some(term), ..entry }];
+                return vec![LogEntry { decided_in: Some(term), ..entry }];
             }
             _ => {}
         }
@@ -222,7 +224,7 @@ impl Mutation {
 }
 
 /// Returns `state` with `edit` applied to each row of `table`.
-fn edited<T: Serialize + DeserializeOwned>(state: &State, table: Table, edit: impl Fn(&[u8], &mut T)) -> State {
+fn edited<T: Serialize + DeserializeOwned>(state: &State, table: StateTable, edit: impl Fn(&[u8], &mut T)) -> State {
     let rows = state.all_rows().into_iter().map(|row| {
         let value = row.value.expect("all rows have one");
         if row.table != table {
@@ -236,12 +238,12 @@ fn edited<T: Serialize + DeserializeOwned>(state: &State, table: Table, edit: im
 }
 
 /// Returns the entries that release all placements on `node`.
-fn free(node: NodeId, term: Term, entry: &Entry) -> Vec<Entry> {
+fn free(node: NodeId, term: Term, entry: &LogEntry) -> Vec<LogEntry> {
     let unreachable = Command::SetNodeAlive { node, alive: false };
-    let unreachable = Entry { decided_in: Some(term), command: unreachable, ..entry.clone() };
+    let unreachable = LogEntry { decided_in: Some(term), command: unreachable, ..entry.clone() };
     let dead =
-        Entry { command: Command::ConfirmDead { node, abandon_volumes: false }, decided_in: None, ..entry.clone() };
-    let back = Entry { command: Command::SetNodeAlive { node, alive: true }, ..unreachable.clone() };
+        LogEntry { command: Command::ConfirmDead { node, abandon_volumes: false }, decided_in: None, ..entry.clone() };
+    let back = LogEntry { command: Command::SetNodeAlive { node, alive: true }, ..unreachable.clone() };
     vec![unreachable, dead, back]
 }
 

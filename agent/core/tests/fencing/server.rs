@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_core::driver::{
-    self, Committed, Content, MembershipChange, Message, Peer, PeerDisk, Position, ReadId, Recovered, Role, Settings,
+    self, Committed, DriverSettings, EntryContent, LogPosition, MembershipChange, Message, PeerDisk, PeerStatus,
+    RaftRole, ReadId, Recovered,
 };
 use blixard_core::lease::{Grants, Liveness};
 use blixard_core::membership::{self, MembershipStep};
 use blixard_core::schedule::maintenance::reboots;
 use blixard_core::schedule::schedule;
 use blixard_core::state::{Arming, FailoverState, State};
-use blixard_model::command::{Command, Entry};
+use blixard_model::command::{Command, LogEntry};
 use blixard_model::types::{BootTime, ClusterEpoch, NodeEpoch, NodeId, RaftId, Term, Timestamp};
 use blixard_testkit::log_image::Image;
 use blixard_testkit::sim::raft::Replica;
@@ -72,7 +73,7 @@ pub enum Response {
 pub struct Output {
     pub messages: Vec<Message>,
     pub responses: Vec<Response>,
-    pub applied: Vec<(Position, Entry)>,
+    pub applied: Vec<(LogPosition, LogEntry)>,
     /// Servers that the group has removed.
     pub removed: Vec<(u64, RaftId)>,
 }
@@ -117,7 +118,7 @@ impl Server {
             node,
             mutation,
             replica: Replica::start(
-                Settings { lease_margin_ticks: LEASE_MARGIN_TICKS, ..Settings::new(id, seed) },
+                DriverSettings { lease_margin_ticks: LEASE_MARGIN_TICKS, ..DriverSettings::new(id, seed) },
                 &log,
                 epoch_start.start.checkpoint(),
             ),
@@ -146,7 +147,7 @@ impl Server {
     }
 
     pub fn leads(&self) -> bool {
-        self.replica.driver.soft_state().role == Role::Leader
+        self.replica.driver.soft_state().role == RaftRole::Leader
     }
 
     /// Returns whether this server is the leader and has applied all entries of earlier terms.
@@ -178,7 +179,7 @@ impl Server {
 
     /// Returns the other servers that this leader knows to be up to date and working.
     fn caught_up_servers(&self) -> Vec<NodeId> {
-        let counts = |peer: &Peer| match self.mutation {
+        let counts = |peer: &PeerStatus| match self.mutation {
             Mutation::TrustsHeartbeats => peer.recently_active,
             _ => peer.caught_up,
         };
@@ -188,7 +189,8 @@ impl Server {
 
     /// Returns the servers whose disk this leader reports as stalled.
     pub fn lagging(&self) -> Vec<NodeId> {
-        let has_stalled = |peer: &Peer| peer.disk == PeerDisk::Stalled && self.mutation != Mutation::TrustsHeartbeats;
+        let has_stalled =
+            |peer: &PeerStatus| peer.disk == PeerDisk::Stalled && self.mutation != Mutation::TrustsHeartbeats;
         let peers = self.replica.driver.status().peers.into_iter().filter(has_stalled);
         peers.filter_map(|peer| Some(self.state.node_of_raft(peer.id)?.0)).collect()
     }
@@ -281,7 +283,7 @@ impl Server {
 
     fn append(&mut self, command: Command, now: BootTime) {
         let decided_in = Some(Term(self.replica.driver.term()));
-        let entry = Entry { at: Timestamp(now.0 / 1_000_000), decided_in, request: None, command };
+        let entry = LogEntry { at: Timestamp(now.0 / 1_000_000), decided_in, request: None, command };
         if let Ok(position) = self.replica.driver.propose(entry.encode()) {
             self.decided = position.index;
         }
@@ -304,7 +306,7 @@ impl Server {
         {
             return;
         }
-        let entry = Entry { at: Timestamp(now.0 / 1_000_000), decided_in: None, request: None, command };
+        let entry = LogEntry { at: Timestamp(now.0 / 1_000_000), decided_in: None, request: None, command };
         // A refused proposal is retried.
         let _ = self.replica.driver.propose(entry.encode());
     }
@@ -398,8 +400,8 @@ impl Server {
                 self.state.apply_removal(index, raft);
                 output.removed.push((index, raft));
             }
-            if let Content::Command(bytes) = committed.content {
-                let entry = Entry::decode(&bytes).expect("the test encoded this entry");
+            if let EntryContent::Command(bytes) = committed.content {
+                let entry = LogEntry::decode(&bytes).expect("the test encoded this entry");
                 self.mutation.apply(&mut self.state, committed.position, &entry);
                 output.applied.push((committed.position, entry));
             }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use blixard_core::driver::{Membership, Recovered};
 use blixard_core::state::State;
-use blixard_model::fence::{FenceReply, FenceRequest, Stage};
+use blixard_model::fence::{FenceReply, FenceRequest, FenceStage};
 use blixard_model::types::{ClusterEpoch, Failover, Hash, InstanceId, NodeId, RaftId};
 use blixard_testkit::log_image::Image;
 use blixard_testkit::random::Random;
@@ -429,7 +429,7 @@ impl World {
     pub fn holds_lease(&self, host: &Host) -> bool {
         let Some(member) = self.truth.nodes().get(&host.node) else { return false };
         let stage = host.fence.as_ref().map(|process| process.fence.stage());
-        let Some(Stage::Armed { epoch, deadline: Some(deadline), .. }) = stage else { return false };
+        let Some(FenceStage::Armed { epoch, deadline: Some(deadline), .. }) = stage else { return false };
         member.lease.arming().is_some() && epoch == member.lease.epoch && host.clock.read(self.now) < deadline
     }
 

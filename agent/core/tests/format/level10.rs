@@ -1,6 +1,6 @@
 //! Golden encoding of level 10: kept client addresses, outbound and shared addresses, port ranges and host ports.
 
-use blixard_model::command::{Command, Entry};
+use blixard_model::command::{Command, LogEntry};
 use blixard_model::format::level_of_entry;
 use blixard_model::manifest::Manifest;
 use blixard_model::types::Level;
@@ -23,7 +23,7 @@ fn manifest(path: &str, value: Value) -> Manifest {
     Manifest::parse(all.to_string().as_bytes()).unwrap()
 }
 
-fn additions() -> [Entry; 5] {
+fn additions() -> [LogEntry; 5] {
     [
         ("/services/web/keepClientAddress", json!(true)),
         ("/services/web/outboundAddress", json!("192.0.2.80")),

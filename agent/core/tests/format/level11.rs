@@ -1,18 +1,18 @@
 //! Golden encoding of level 11: the record of a manifest that no host has declared.
 
 use blixard_core::state::State;
-use blixard_model::command::{Command, Entry, ManifestOrigin};
+use blixard_model::command::{Command, LogEntry, ManifestOrigin};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::Level;
 use blixard_testkit::samples::{MANIFEST, TERM, entry, samples};
 
 use super::assert_golden_encoding;
 
-fn apply(manifest: Manifest) -> Entry {
+fn apply(manifest: Manifest) -> LogEntry {
     entry(Command::OfferManifest { manifest, from: ManifestOrigin::User("ada".to_owned()) })
 }
 
-fn raise_level() -> Entry {
+fn raise_level() -> LogEntry {
     entry(Command::RaiseLevel { level: Level(11) })
 }
 

@@ -1,8 +1,8 @@
 //! Golden encoding of level 12: root volumes, advisory checks, held updates, and saved files that outlive their instance.
 
 use blixard_model::author::{Author, Revision};
-use blixard_model::command::{AuditAction, Request, User};
-use blixard_model::command::{CheckFinding, Command, Entry, InstancePhase, ManifestOrigin, SavedFiles, VmReport};
+use blixard_model::command::{AuditAction, RequestIdentity, User};
+use blixard_model::command::{CheckFinding, Command, InstancePhase, LogEntry, ManifestOrigin, SavedFiles, VmReport};
 use blixard_model::format::{encode_row, level_of};
 use blixard_model::manifest::{Manifest, VmSpec};
 use blixard_model::runner_history::{ChoiceNumber, HoldCause, HoldReport};
@@ -29,7 +29,7 @@ fn manifest(vms: &[(&str, VmSpec)]) -> Manifest {
     Manifest::new(vms.iter().map(|(name, spec)| (name.parse().unwrap(), spec.clone())).collect()).unwrap()
 }
 
-fn apply(vms: &[(&str, VmSpec)]) -> Entry {
+fn apply(vms: &[(&str, VmSpec)]) -> LogEntry {
     entry(Command::OfferManifest { manifest: manifest(vms), from: ManifestOrigin::User("ada".to_owned()) })
 }
 
@@ -37,20 +37,20 @@ fn id(name: &str) -> InstanceId {
     name.parse().unwrap()
 }
 
-fn place(name: &str) -> Entry {
-    Entry {
+fn place(name: &str) -> LogEntry {
+    LogEntry {
         decided_in: Some(TERM),
         ..entry(Command::Place { instance: id(name), node: NODE, generation: Generation(1) })
     }
 }
 
-fn report(name: &str, phase: InstancePhase, finding: Option<CheckFinding>) -> Entry {
+fn report(name: &str, phase: InstancePhase, finding: Option<CheckFinding>) -> LogEntry {
     let report = VmReport { finding: finding.map(Box::new), ..plain_report(name, phase) };
     entry(Command::Report { node: NODE, vms: vec![report], tasks: Vec::new() })
 }
 
 /// Returns entries that record the author of a manifest, and the creator of a user and of a token.
-fn authored() -> Vec<Entry> {
+fn authored() -> Vec<LogEntry> {
     let deployed = manifest(&[("web", plain("web2"))]);
     let hash = deployed.hash();
     let bytes = encode_row(&deployed);
@@ -77,13 +77,13 @@ fn authored() -> Vec<Entry> {
     let mut entries = Vec::new();
     for (sequence, command) in (1..).zip(commands) {
         let action = Some(Box::new(AuditAction { user: "ada".to_owned(), ..AuditAction::default() }));
-        let request = Request { action, ..Request::new(ClientId(12), sequence, 0, 1000) };
-        entries.push(Entry { request: Some(request), ..entry(command) });
+        let request = RequestIdentity { action, ..RequestIdentity::new(ClientId(12), sequence, 0, 1000) };
+        entries.push(LogEntry { request: Some(request), ..entry(command) });
     }
     entries
 }
 
-fn hold(name: &str) -> Entry {
+fn hold(name: &str) -> LogEntry {
     let data_runner = plain("newer").runners.remove(0);
     let running = Some(VmUnit::new(id(name), data_runner.clone()));
     let report =
@@ -111,8 +111,9 @@ fn level_12_encoding_is_stable() {
         entry(Command::DeleteSavedFiles { instance: id("gone-0") }),
         hold("db-0"),
     ];
-    let is_setup =
-        |entry: &Entry| matches!(entry.command, Command::Bootstrap { .. } | Command::RegisterNode { node: NODE, .. });
+    let is_setup = |entry: &LogEntry| {
+        matches!(entry.command, Command::Bootstrap { .. } | Command::RegisterNode { node: NODE, .. })
+    };
     let entries: Vec<_> = samples().into_iter().filter(is_setup).take(2).chain(added).chain(authored()).collect();
     assert_golden_encoding(include_str!("golden/12.txt"), Level(12), 1, &entries);
 }

@@ -1,6 +1,6 @@
 //! Golden encoding of level 2: entries that use its features, and the resulting rows.
 
-use blixard_model::command::{Command, Entry, InstancePhase, ManifestOrigin, VolumeDirectory};
+use blixard_model::command::{Command, InstancePhase, LogEntry, ManifestOrigin, VolumeDirectory};
 use blixard_model::manifest::Manifest;
 use blixard_model::runner_history::ChoiceNumber;
 use blixard_model::types::{Exit, Generation, Level, NodeId, Timestamp};
@@ -11,7 +11,7 @@ use super::{assert_golden_encoding, plain_report};
 const SECOND: &str = include_str!("golden/2.txt");
 
 /// One VM has volumes, which its host reports. Another has exited permanently and is removed from its host.
-fn log() -> Vec<Entry> {
+fn log() -> Vec<LogEntry> {
     let node = NodeId(1);
     let generation = Generation(1);
     let changed = MANIFEST

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use blixard_model::command::{Command, Entry, InstancePhase, RolloutStep, TaskSpec, VmReport};
+use blixard_model::command::{Command, InstancePhase, LogEntry, RolloutStep, TaskSpec, VmReport};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{Generation, Level, NodeId, Resources, TaskId, Timestamp};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
@@ -13,7 +13,7 @@ use super::assert_golden_encoding;
 const THIRD: &str = include_str!("golden/3.txt");
 
 /// A VM whose first rollout completed, whose second failed, and whose third is in progress.
-fn log() -> Vec<Entry> {
+fn log() -> Vec<LogEntry> {
     let node = NodeId(1);
     let settings = r#""version": 1, "cluster": { "updatePolicy": "onRestart", "updatesPerHost": 2 },"#;
     let manifest = |version: &str| {

@@ -2,7 +2,7 @@
 //! because of a crash loop.
 
 use blixard_model::command::{
-    Command, Entry, InstancePhase, ScheduledRun, TaskOptions, TaskPhase, TaskReport, TaskSpec, VmReport,
+    Command, InstancePhase, LogEntry, ScheduledRun, TaskOptions, TaskPhase, TaskReport, TaskSpec, VmReport,
 };
 use blixard_model::format::level_of;
 use blixard_model::manifest::Manifest;
@@ -19,7 +19,7 @@ enum Overlap {
 
 const FOURTH: &str = include_str!("golden/4.txt");
 
-fn log() -> Vec<Entry> {
+fn log() -> Vec<LogEntry> {
     let node = NodeId(1);
     let settings = r#""version": 1, "cluster": { "keepTasksSeconds": 60 },"#;
     let json = MANIFEST
@@ -77,7 +77,7 @@ fn log() -> Vec<Entry> {
         ended(TaskPhase::Ended(Exit::Exited(3))),
     ];
     let mut log: Vec<_> = samples().into_iter().take(2).chain(new.map(entry)).collect();
-    log.push(Entry { at: Timestamp(1_800_000_000_000), ..entry(Command::PlaceTask { task: TaskId(4), node }) });
+    log.push(LogEntry { at: Timestamp(1_800_000_000_000), ..entry(Command::PlaceTask { task: TaskId(4), node }) });
     log
 }
 

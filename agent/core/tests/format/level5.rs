@@ -1,7 +1,7 @@
 //! Golden encoding of level 5: live updates, set per VM and per cluster; a pinned VM with host requirements and an
 //! address; backup times; and a guest's saved files.
 
-use blixard_model::command::{Command, Entry, SavedFiles, VolumeDirectory};
+use blixard_model::command::{Command, LogEntry, SavedFiles, VolumeDirectory};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{Generation, Level, NodeId, Timestamp};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
@@ -11,7 +11,7 @@ use super::assert_golden_encoding;
 const NETWORKS: &str = r#"{ "default": ["10.0.0.1-10.0.0.9/24"] }"#;
 const FIFTH: &str = include_str!("golden/5.txt");
 
-fn log() -> Vec<Entry> {
+fn log() -> Vec<LogEntry> {
     let manifest = |cluster: &str, vm: &str| {
         let json = MANIFEST
             .replace(

@@ -1,6 +1,6 @@
 //! Golden encoding of level 6: users, a request's audit record and trace, and port faults.
 
-use blixard_model::command::{AuditAction, Command, Entry, Request, TraceParent, User};
+use blixard_model::command::{AuditAction, Command, LogEntry, RequestIdentity, TraceParent, User};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{ClientId, Hash, Level, Timestamp, UserRole};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
@@ -9,7 +9,7 @@ use super::assert_golden_encoding;
 
 const SIXTH: &str = include_str!("golden/6.txt");
 
-fn log() -> Vec<Entry> {
+fn log() -> Vec<LogEntry> {
     let add = |role: UserRole| {
         let certificate = Hash::of(role.as_str().as_bytes());
         let password = Hash::of(&[role as u8]);
@@ -25,9 +25,10 @@ fn log() -> Vec<Entry> {
         node: "node1".parse().ok(),
     };
     let trace = Some(TraceParent { trace: [1; 16], span: [2; 8] });
-    let request = Some(Request { action: Some(Box::new(action)), trace, ..Request::new(ClientId(3), 1, 1, 40) });
+    let request =
+        Some(RequestIdentity { action: Some(Box::new(action)), trace, ..RequestIdentity::new(ClientId(3), 1, 1, 40) });
     let ordered =
-        Entry { request, ..entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("the manifest is valid"))) };
+        LogEntry { request, ..entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("the manifest is valid"))) };
     let mut faulty = samples().swap_remove(1);
     let Command::RegisterNode { understands, info, .. } = &mut faulty.command else { panic!("{faulty:?}") };
     *understands = Level(6);

@@ -1,6 +1,6 @@
 //! Golden encoding of level 7: CPU overcommit, host addresses, and a placement that skips reserved addresses.
 
-use blixard_model::command::{Command, Entry};
+use blixard_model::command::{Command, LogEntry};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{Generation, Level, NodeId};
 use blixard_testkit::samples::{TERM, entry, offer, samples};
@@ -14,7 +14,7 @@ const MANIFEST: &str = r#"{ "version": 1, "networks": { "default": ["10.0.0.0-10
     "vms": { "web": { "runners": ["/nix/store/00000000000000000000000000000000-web"], "system": "x86_64-linux",
     "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 64, "failover": "manual", "addresses": ["default"] } } }"#;
 
-fn log() -> Vec<Entry> {
+fn log() -> Vec<LogEntry> {
     let mut registration = samples().swap_remove(1);
     let Command::RegisterNode { understands, info, .. } = &mut registration.command else { unreachable!() };
     *understands = Level(7);
@@ -27,7 +27,7 @@ fn log() -> Vec<Entry> {
         entry(Command::RaiseLevel { level: Level(7) }),
         registration,
         entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("the manifest is valid"))),
-        Entry { decided_in: Some(TERM), ..entry(place) },
+        LogEntry { decided_in: Some(TERM), ..entry(place) },
     ];
     samples().into_iter().take(2).chain(new).collect()
 }

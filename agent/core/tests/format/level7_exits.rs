@@ -1,6 +1,6 @@
 //! Golden encoding of level 7: exit causes, timeouts, check timings and restart counts.
 
-use blixard_model::command::{Command, Entry, InstancePhase, VmReport};
+use blixard_model::command::{Command, InstancePhase, LogEntry, VmReport};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{Exit, ExitCause, Generation, Level, NodeId};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
@@ -9,7 +9,7 @@ use super::assert_golden_encoding;
 
 const GOLDEN: &str = include_str!("golden/7-exits.txt");
 
-fn log() -> Vec<Entry> {
+fn log() -> Vec<LogEntry> {
     use ExitCause as Cause;
     let node = NodeId(1);
     let generation = Generation(1);

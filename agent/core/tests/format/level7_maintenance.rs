@@ -1,6 +1,6 @@
 //! Golden encoding of level 7: accepted downtime, forced stops, and a release on probation.
 
-use blixard_model::command::{Command, Downtime, Entry, RolloutStep};
+use blixard_model::command::{Command, Downtime, LogEntry, RolloutStep};
 use blixard_model::format::level_of_entry;
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{Availability, Generation, InstanceId, Level, NodeId};
@@ -14,7 +14,7 @@ fn web() -> InstanceId {
     "web-0".parse().expect("a name")
 }
 
-fn declare(release: &str) -> Entry {
+fn declare(release: &str) -> LogEntry {
     let json = format!(
         r#"{{ "version": 1, "vms": {{ "web": {{ "runners": ["/nix/store/00000000000000000000000000000000-{release}"],
         "system": "x86_64-linux", "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 64, "failover": "manual",
@@ -27,7 +27,7 @@ fn declare(release: &str) -> Entry {
 fn accepted_downtime_and_probation_encoding_is_stable() {
     let node = NodeId(1);
     let update = declare("new");
-    let decide = |command| Entry { decided_in: Some(TERM), ..entry(command) };
+    let decide = |command| LogEntry { decided_in: Some(TERM), ..entry(command) };
     let place = |generation| decide(Command::Place { instance: web(), node, generation: Generation(generation) });
     let began = update.at;
     let step = |step| decide(Command::StepRollout { vm: web().vm, began, step });

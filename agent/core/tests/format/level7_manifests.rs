@@ -1,7 +1,7 @@
 //! Level 7: a host offers its manifest by hash, and uploads it in parts.
 
-use blixard_core::state::{State, Table};
-use blixard_model::command::{Command, Entry, ManifestOrigin, ManifestReply, NewNode, Reply};
+use blixard_core::state::{State, StateTable};
+use blixard_model::command::{Command, LogEntry, ManifestOrigin, ManifestReply, NewNode, Reply};
 use blixard_model::format;
 use blixard_model::manifest::Manifest;
 use blixard_model::runner_history::ChoiceNumber;
@@ -32,7 +32,7 @@ fn from(node: u64) -> ManifestOrigin {
 }
 
 /// Returns the log of two hosts, in which manifest 0 has been replaced by manifest 1.
-fn log() -> Vec<Entry> {
+fn log() -> Vec<LogEntry> {
     let host = NewNode { understands: Level(7), ..joiner(2) };
     let offer = |manifest| Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) };
     let commands =
@@ -90,8 +90,12 @@ fn an_offer_by_hash_has_the_effect_of_the_full_offer() {
         (2, from(2), ManifestReply::Applied),
     ];
     let other_rows = |state: &State| {
-        let is_manifest =
-            |table| matches!(table, Table::Manifests | Table::Held | Table::ManifestContents | Table::ManifestParts);
+        let is_manifest = |table| {
+            matches!(
+                table,
+                StateTable::Manifests | StateTable::Held | StateTable::ManifestContents | StateTable::ManifestParts
+            )
+        };
         state.all_rows().into_iter().filter(|row| !is_manifest(row.table)).collect::<Vec<_>>()
     };
     for (index, (variant, from, result)) in (100..).zip(offers) {

@@ -1,10 +1,10 @@
 //! Golden encoding of level 7: live migrations.
 
 use blixard_core::state::State;
-use blixard_model::command::{Command, Entry};
+use blixard_model::command::{Command, LogEntry};
 use blixard_model::format::level_of_entry;
 use blixard_model::manifest::{LiveMode, Manifest};
-use blixard_model::migration::{Mobility, Outcome, Phase};
+use blixard_model::migration::{AttemptPhase, MigrationOutcome, Mobility};
 use blixard_model::types::Level;
 use blixard_testkit::samples::{MANIFEST, TERM, entry, migration_samples};
 
@@ -25,8 +25,8 @@ fn the_samples_leave_one_completed_and_one_current_migration() {
     for (index, entry) in (1..).zip(migration_samples()) {
         state.apply(index, TERM, &entry);
     }
-    assert!(matches!(state.last_migration(&parse("web-0")), Some(Outcome::Completed { .. })));
-    assert_eq!(state.migration(&parse("web-1")).map(|migration| migration.phase), Some(Phase::Copying));
+    assert!(matches!(state.last_migration(&parse("web-0")), Some(MigrationOutcome::Completed { .. })));
+    assert_eq!(state.migration(&parse("web-1")).map(|migration| migration.phase), Some(AttemptPhase::Copying));
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn only_a_migration_policy_that_differs_from_the_default_requires_the_level() {
 
 #[test]
 fn only_a_report_with_a_mobility_requires_the_level() {
-    let is_report = |entry: &Entry| matches!(entry.command, Command::Report { .. });
+    let is_report = |entry: &LogEntry| matches!(entry.command, Command::Report { .. });
     let mut sample = migration_samples().into_iter().find(is_report).unwrap();
     let level = |mobility| {
         let Command::Report { vms, .. } = &mut sample.command else { unreachable!("it was found as one") };

@@ -1,6 +1,6 @@
 //! Golden encoding of level 7: the store share, the links that macvtaps require, and shared storage.
 
-use blixard_model::command::{Command, Entry};
+use blixard_model::command::{Command, LogEntry};
 use blixard_model::format::{level_of, level_of_entry};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::Level;
@@ -16,7 +16,7 @@ fn manifest(field: &str) -> Manifest {
     Manifest::parse(MANIFEST.replace(r#""restart": "always""#, field).as_bytes()).expect("the manifest is valid")
 }
 
-fn registration(need: &str) -> Entry {
+fn registration(need: &str) -> LogEntry {
     let mut registration = samples().swap_remove(1);
     let Command::RegisterNode { understands, info, .. } = &mut registration.command else { unreachable!() };
     *understands = Level(7);

@@ -1,6 +1,6 @@
 //! Golden encoding of level 7: the calendar of a schedule, and tasks that are stopping.
 
-use blixard_model::command::{Command, Entry, ScheduledRun, TaskOptions, TaskPhase, TaskReport, TaskSpec};
+use blixard_model::command::{Command, LogEntry, ScheduledRun, TaskOptions, TaskPhase, TaskReport, TaskSpec};
 use blixard_model::types::{Hash, Level, NodeId, Resources, TaskId, Timestamp};
 use blixard_testkit::samples::{entry, samples};
 
@@ -8,7 +8,7 @@ use super::assert_golden_encoding;
 
 const GOLDEN: &str = include_str!("golden/7-tasks.txt");
 
-fn log() -> Vec<Entry> {
+fn log() -> Vec<LogEntry> {
     let node = NodeId(1);
     let cancelled = |task: TaskId, name: &str| {
         let calendar = Some(Hash::from_bytes([7; 32]));
@@ -33,7 +33,7 @@ fn log() -> Vec<Entry> {
 #[test]
 fn schedule_and_stopping_task_encoding_is_stable() {
     for entry in log() {
-        assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
+        assert_eq!(LogEntry::decode(&entry.encode()), Ok(entry));
     }
     assert_golden_encoding(GOLDEN, Level(7), 0, &log());
 }

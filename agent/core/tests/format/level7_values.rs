@@ -3,7 +3,7 @@
 
 use std::fmt::Debug;
 
-use blixard_core::state::{AbortReason, Admission, CopyEvent, MigrationEvent};
+use blixard_core::state::{AbortReason, CopyEvent, MigrationEvent, ReserveAdmission};
 use blixard_model::command::RelocationReason;
 use blixard_model::format;
 use blixard_model::manifest::firewalls::{Direction, FirewallViolation};
@@ -11,9 +11,9 @@ use blixard_model::manifest::services::ServiceViolation;
 use blixard_model::manifest::{
     AdoptionPolicy, Difference, LiveMode, RuleViolation, SchedulingPolicy, UpdatePolicy, Violation, VmDifference,
 };
-use blixard_model::migration::{BlockedReason, Blocker, Failure, Mobility, Outcome, Phase};
+use blixard_model::migration::{AttemptPhase, BlockedReason, Blocker, MigrationFailure, MigrationOutcome, Mobility};
 use blixard_model::refusal::{CopyRefusal, MigrationRefusal, NodeRef};
-use blixard_model::replication::{CopyMode, CopyState, Fate, Handover};
+use blixard_model::replication::{CopyMode, CopyState, Fate, VolumeHandover};
 use blixard_model::types::{Failover, Hypervisor, LeaseTerms, NodeId, Priority, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -157,13 +157,13 @@ fn copy_lines() -> Vec<String> {
         [Assigned, CopyEvent::InSync, CopyEvent::OutOfSync, Dropped, promoted, failed, OlderCopyAccepted, NewerVolumes];
     let mut events = lines("copy-event", &events);
     assert_eq!(events.pop().unwrap(), "copy-event 07 NewerVolumes", "level 8 has added it");
-    let requested = Handover::Move { force: true, bandwidth_mib: Some(parse("50")) };
+    let requested = VolumeHandover::Move { force: true, bandwidth_mib: Some(parse("50")) };
     [
         lines("copy-refusal", &refusals),
         events,
         lines("copy-state", &[OutOfSync, Precopied, InSync, Sealed, Restoring]),
         lines("copy-mode", &[CopyMode::Move, CopyMode::Replica, CopyMode::SyncedReplica]),
-        lines("handover", &[requested, Handover::Drain, Handover::OlderCopy]),
+        lines("handover", &[requested, VolumeHandover::Drain, VolumeHandover::OlderCopy]),
         lines("fate", &[Fate::Kept, Fate::Superseded, Fate::Removable]),
     ]
     .concat()
@@ -190,20 +190,20 @@ fn reasons() -> Vec<BlockedReason> {
 }
 
 fn migration_lines() -> Vec<String> {
+    use AttemptPhase::{Aborting, Activating, Checking, Copying, Preparing};
     use Blocker::{HostShare, NinePShare, OldQemu, Passthrough, ScratchVolume, Script};
     use MigrationRefusal::{InProgress, NotRunning, Stale};
-    use Phase::{Aborting, Activating, Checking, Copying, Preparing};
     let failures = [
-        Failure::Cancelled,
-        Failure::Stopped,
-        Failure::TargetUnavailable,
-        Failure::CopyOutOfSync,
-        Failure::TimedOut,
-        Failure::NotConverged(900),
-        Failure::NoQuorum,
-        Failure::Blocked(BlockedReason::Pinned),
-        Failure::Unsupported("a".to_owned()),
-        Failure::Error("a".to_owned()),
+        MigrationFailure::Cancelled,
+        MigrationFailure::Stopped,
+        MigrationFailure::TargetUnavailable,
+        MigrationFailure::CopyOutOfSync,
+        MigrationFailure::TimedOut,
+        MigrationFailure::NotConverged(900),
+        MigrationFailure::NoQuorum,
+        MigrationFailure::Blocked(BlockedReason::Pinned),
+        MigrationFailure::Unsupported("a".to_owned()),
+        MigrationFailure::Error("a".to_owned()),
     ];
     let pause_ms = Some(40);
     let total_ms = 2_500;
@@ -211,14 +211,14 @@ fn migration_lines() -> Vec<String> {
         MigrationEvent::Started { to: parse("beta") },
         MigrationEvent::HandedOver { from: parse("beta") },
         MigrationEvent::Completed { pause_ms, total_ms },
-        MigrationEvent::Failed(Failure::TimedOut),
+        MigrationEvent::Failed(MigrationFailure::TimedOut),
     ];
-    let failed = Outcome::Failed { failure: Failure::TimedOut, count: 2, at: Timestamp(7) };
+    let failed = MigrationOutcome::Failed { failure: MigrationFailure::TimedOut, count: 2, at: Timestamp(7) };
     [
         lines("migration-refusal", &[Stale, NotRunning, InProgress]),
         lines("migration-event", &events),
         lines("migration-phase", &[Checking, Preparing, Copying, Aborting, Activating]),
-        lines("migration-outcome", &[Outcome::Completed { pause_ms, total_ms }, failed]),
+        lines("migration-outcome", &[MigrationOutcome::Completed { pause_ms, total_ms }, failed]),
         lines("migration-failure", &failures),
         lines("reason", &reasons()),
         lines("mobility", &[Mobility::HostCpu, Mobility::NamedCpu, Mobility::Blocked(HostShare)]),
@@ -247,7 +247,11 @@ fn scheduling_lines() -> Vec<String> {
         lines("relocation-reason", &[Rule, Spread, Preference, Load, Balance]),
         lines(
             "admission",
-            &[Admission::New, Admission::Deferred(blixard_model::types::NodeId(2)), Admission::Displaced],
+            &[
+                ReserveAdmission::New,
+                ReserveAdmission::Deferred(blixard_model::types::NodeId(2)),
+                ReserveAdmission::Displaced,
+            ],
         ),
     ]
     .concat()

@@ -3,7 +3,7 @@
 //! limits and limited users.
 
 use blixard_core::state::State;
-use blixard_model::command::{Command, Entry, RunnerInventory, RunnersDigest, ShutdownStep, User};
+use blixard_model::command::{Command, LogEntry, RunnerInventory, RunnersDigest, ShutdownStep, User};
 use blixard_model::fence::{SuspendedInstances, Suspension, SuspensionId, SuspensionOutcome, SuspensionPolicy};
 use blixard_model::format::level_of_entry;
 use blixard_model::manifest::{DiskLimits, Manifest, VmSpec};
@@ -22,7 +22,7 @@ const DIRECTORIES: &str = include_str!("golden/8-directories.txt");
 const LIMITS: &str = include_str!("golden/8-limits.txt");
 const OUTAGES: &str = include_str!("golden/8-outages.txt");
 
-fn registration(mount_points: &[&str]) -> Entry {
+fn registration(mount_points: &[&str]) -> LogEntry {
     let mut commands = samples().into_iter().map(|entry| entry.command);
     let mut command = commands.find(|command| matches!(command, Command::RegisterNode { .. })).unwrap();
     if let Command::RegisterNode { info, understands, .. } = &mut command {
@@ -43,7 +43,7 @@ fn only_a_storage_id_requires_the_level() {
     assert_eq!([&[][..], &["/mnt"]].map(|paths| level_of_entry(&registration(paths).encode())), [1, 8].map(Level));
 }
 
-fn offering_directory() -> Entry {
+fn offering_directory() -> LogEntry {
     let mut registered = registration(&[]);
     if let Command::RegisterNode { info, .. } = &mut registered.command {
         info.capabilities = ["directory:/srv/my films".parse().unwrap()].into();
@@ -51,7 +51,7 @@ fn offering_directory() -> Entry {
     registered
 }
 
-fn needing_directory() -> Entry {
+fn needing_directory() -> LogEntry {
     let text = MANIFEST.replace(r#""restart": "always""#, r#""needs": ["directory:/srv/my films"]"#);
     entry(offer(Manifest::parse(text.as_bytes()).unwrap()))
 }
@@ -86,13 +86,13 @@ fn the_samples_leave_a_previous_standby_that_has_begun_in_sync() {
 #[test]
 fn only_the_reports_that_continue_a_copy_require_the_level() {
     let is_report =
-        |entry: &Entry| matches!(entry.command, Command::ReportCopy { .. } | Command::ReportMigration { .. });
+        |entry: &LogEntry| matches!(entry.command, Command::ReportCopy { .. } | Command::ReportMigration { .. });
     let levels = continuity_samples().into_iter().filter(is_report).map(|entry| level_of_entry(&entry.encode()).0);
     assert_eq!(levels.collect::<Vec<_>>(), [7, 8, 7, 7, 8, 7, 7]);
 }
 
 /// Returns entries that leave `web-0` stopping for a node, and a node with every part of an inventory.
-fn placement_samples() -> Vec<Entry> {
+fn placement_samples() -> Vec<LogEntry> {
     let instance: InstanceId = "web-0".parse().unwrap();
     let runner = |name: &str| format!("/nix/store/{}-{name}", "a".repeat(32)).parse().unwrap();
     let mut registered = registration(&[]);
@@ -126,7 +126,7 @@ fn placement_encoding_is_stable() {
 }
 
 /// Returns entries that leave an instance with a suspension, in a cluster that starts after a shutdown.
-fn outage_samples() -> Vec<Entry> {
+fn outage_samples() -> Vec<LogEntry> {
     let instance: InstanceId = "web-0".parse().unwrap();
     let registered = |suspension, boot_name: &[u8]| {
         let mut command = registration(&[]).command;
@@ -174,7 +174,7 @@ fn outage_encoding_is_stable() {
 }
 
 /// Returns entries that declare a VM with disk limits, and a user who is limited to it.
-fn limit_samples() -> Vec<Entry> {
+fn limit_samples() -> Vec<LogEntry> {
     let runner = format!("/nix/store/{}-limited", "a".repeat(32)).parse().unwrap();
     let spec = VmSpec {
         disk_limits: DiskLimits { bandwidth_mib: 50.try_into().ok(), iops: 400.try_into().ok() },

@@ -3,13 +3,13 @@
 use std::net::Ipv4Addr;
 
 use blixard_core::state::State;
-use blixard_model::command::{Command, Entry};
+use blixard_model::command::{Command, LogEntry};
 use blixard_model::firewall::FirewallReport;
 use blixard_model::format::{level_of_entry, level_of_row};
 use blixard_model::manifest::Manifest;
-use blixard_model::network::{Endpoint, PathFault, Tunnel};
-use blixard_model::service::floating::Decision;
-use blixard_model::service::{Departure, ServiceReport};
+use blixard_model::network::{PathFault, TunnelEndpoint, TunnelRegistration};
+use blixard_model::service::floating::FloatingDecision;
+use blixard_model::service::{ServiceDeparture, ServiceReport};
 use blixard_model::types::{Attempt, Failover, Generation, Hash, Level, NodeId, TunnelKey};
 use blixard_testkit::samples::{MANIFEST, TERM, entry, offer, samples};
 
@@ -17,18 +17,22 @@ use super::assert_golden_encoding;
 
 const FLOATING: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 80);
 
-fn registration() -> Entry {
+fn registration() -> LogEntry {
     let mut commands = samples().into_iter().map(|entry| entry.command);
     let mut command = commands.find(|command| matches!(command, Command::RegisterNode { .. })).unwrap();
     if let Command::RegisterNode { info, understands, .. } = &mut command {
         *understands = Level(9);
         let faults = [PathFault::Blocked, PathFault::Narrow(1200), PathFault::Fragmented(1300)];
-        let endpoint = Endpoint { key: TunnelKey([7; 32]), port: 7425 };
-        info.tunnel = Some(Box::new(Tunnel { endpoint, faults: (2..).map(NodeId).zip(faults).collect() }));
+        let endpoint = TunnelEndpoint { key: TunnelKey([7; 32]), port: 7425 };
+        info.tunnel = Some(Box::new(TunnelRegistration { endpoint, faults: (2..).map(NodeId).zip(faults).collect() }));
         info.firewalls = Some(Box::new(FirewallReport { is_failing: true, checks: Some(Hash::of(b"")) }));
         info.services = Some(Box::new(ServiceReport {
-            departed: [Departure { instance: "web-0".parse().unwrap(), generation: Generation(2), is_stop: true }]
-                .into(),
+            departed: [ServiceDeparture {
+                instance: "web-0".parse().unwrap(),
+                generation: Generation(2),
+                is_stop: true,
+            }]
+            .into(),
             attached: [FLOATING].into(),
             held: [FLOATING].into(),
             released: [Attempt(7)].into(),
@@ -37,7 +41,7 @@ fn registration() -> Entry {
     entry(command)
 }
 
-fn additions() -> [Entry; 10] {
+fn additions() -> [LogEntry; 10] {
     let of_vm = |field| MANIFEST.replace(r#""restart": "always""#, field);
     let of_cluster = |text: &str, field| text.replacen('{', &format!("{{ {field},"), 1);
     let private = r#""privateNetworks": { "back": { "subnet": "10.80.0.0/24" } }"#;
@@ -54,8 +58,8 @@ fn additions() -> [Entry; 10] {
         offered(of_cluster(MANIFEST, private)),
         offered(of_cluster(&of_vm(r#""needs": ["network:back"], "addresses": ["back"]"#), private)),
         offered(of_cluster(&of_cluster(&of_vm(r#""addresses": ["back"]"#), private), services)),
-        decided(Decision::Assign(NodeId(1), Failover::Manual)),
-        decided(Decision::Release(Attempt(10))),
+        decided(FloatingDecision::Assign(NodeId(1), Failover::Manual)),
+        decided(FloatingDecision::Release(Attempt(10))),
         offered(of_cluster(MANIFEST, firewalls)),
         offered(of_cluster(MANIFEST, r#""defaultDeny": { "inbound": true }"#)),
     ]

@@ -2,7 +2,7 @@
 
 use blixard_core::state::State;
 use blixard_model::command::{Command, ImageDigest, RunnerInventory};
-use blixard_model::migration::Decision;
+use blixard_model::migration::MigrationDecision;
 use blixard_model::types::{Generation, InstanceId, Level, NodeId};
 use blixard_testkit::samples::{TERM, entry, migration_samples};
 
@@ -24,7 +24,7 @@ fn the_encoding_of_a_migration_to_an_equivalent_runner_is_stable() {
         [(old, ImageDigest { guest: 1, hypervisor: 2 }), (runner.clone(), ImageDigest { guest: 1, hypervisor: 3 })];
     info.runners = Some(Box::new(RunnerInventory { images: images.into(), ..RunnerInventory::default() }));
     *understands = Level(9);
-    let decision = Decision::Start { generation: Generation(2), to: NodeId(1) };
+    let decision = MigrationDecision::Start { generation: Generation(2), to: NodeId(1) };
     let start = Command::DecideMigration { instance: instance.clone(), decision };
     log.extend([Command::RaiseLevel { level: Level(9) }, registration, offer, start].map(entry));
     let mut state = State::default();

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::state::{RowChange, State, Table};
-use blixard_model::command::{Command, Entry, InstancePhase, VmReport};
+use blixard_core::state::{RowChange, State, StateTable};
+use blixard_model::command::{Command, InstancePhase, LogEntry, VmReport};
 use blixard_model::types::{Generation, Level};
 use blixard_testkit::samples::{TERM, samples};
 
@@ -74,7 +74,7 @@ fn name(command: &Command) -> String {
 
 /// Asserts that `entries` and the resulting rows match the golden `file`, and that the rows are in `tables` of the
 /// tables that the level adds.
-fn assert_golden_encoding(file: &str, level: Level, tables: usize, entries: &[Entry]) {
+fn assert_golden_encoding(file: &str, level: Level, tables: usize, entries: &[LogEntry]) {
     let mut state = State::default();
     for (index, entry) in (1..).zip(entries) {
         let reply = state.apply(index, TERM, entry).answer.reply;
@@ -92,16 +92,16 @@ fn assert_golden_encoding(file: &str, level: Level, tables: usize, entries: &[En
          level. They are now:\n{actual}\n"
     );
     for fields in golden_fields(file, "entry") {
-        assert_eq!(hex(&Entry::decode(&bytes(fields[0])).expect(fields[1]).encode()), fields[0], "{}", fields[1]);
+        assert_eq!(hex(&LogEntry::decode(&bytes(fields[0])).expect(fields[1]).encode()), fields[0], "{}", fields[1]);
     }
-    let has_rows = |table: &&Table| rows.iter().any(|row| row[2] == table.name());
-    assert_eq!(Table::ALL.iter().filter(|table| table.since() == level).filter(has_rows).count(), tables);
+    let has_rows = |table: &&StateTable| rows.iter().any(|row| row[2] == table.name());
+    assert_eq!(StateTable::ALL.iter().filter(|table| table.since() == level).filter(has_rows).count(), tables);
 }
 
 /// A golden file of each level has rows in this many of the level's tables.
 #[test]
 fn no_table_is_added_without_a_golden_row() {
-    let tables = |level| Table::ALL.iter().filter(|table| table.since() == Level(level)).count();
+    let tables = |level| StateTable::ALL.iter().filter(|table| table.since() == Level(level)).count();
     assert_eq!([2, 3, 4, 5, 6, 7, 12].map(tables), [2, 3, 1, 1, 2, 2, 1]);
 }
 
@@ -110,7 +110,7 @@ fn level_1_entry_encoding_is_stable() {
     let now: Vec<_> = samples().iter().map(|entry| vec![hex(&entry.encode()), name(&entry.command)]).collect();
     assert_eq!(now, golden_fields(FIRST, "entry"));
     for fields in golden_fields(FIRST, "entry") {
-        let entry = Entry::decode(&bytes(fields[0])).expect(fields[1]);
+        let entry = LogEntry::decode(&bytes(fields[0])).expect(fields[1]);
         assert_eq!(hex(&entry.encode()), fields[0], "{}", fields[1]);
     }
 }
@@ -118,7 +118,7 @@ fn level_1_entry_encoding_is_stable() {
 /// Identifies each command by its variant index, which is encoded after the timestamp and two empty fields.
 #[test]
 fn golden_file_covers_every_level_1_command() {
-    let of_first = |entry: &&Entry| entry.command.since() == Level::OLDEST && entry.request.is_none();
+    let of_first = |entry: &&LogEntry| entry.command.since() == Level::OLDEST && entry.request.is_none();
     let held: BTreeSet<u8> = samples().iter().filter(of_first).map(variant_index).collect();
     let last = *held.last().expect("there are some");
     assert_eq!(held.len(), usize::from(last) + 1, "a variant before the last is missing: {held:?}");
@@ -129,8 +129,8 @@ fn golden_file_covers_every_level_1_command() {
     }
 }
 
-fn variant_index(entry: &Entry) -> u8 {
-    let bare = Entry { at: blixard_model::types::Timestamp(0), decided_in: None, request: None, ..entry.clone() };
+fn variant_index(entry: &LogEntry) -> u8 {
+    let bare = LogEntry { at: blixard_model::types::Timestamp(0), decided_in: None, request: None, ..entry.clone() };
     bare.encode()[4]
 }
 
@@ -145,11 +145,11 @@ fn rows_of(state: &State) -> Vec<Vec<String>> {
 fn level_1_row_encoding_is_stable() {
     let mut state = State::default();
     for (index, fields) in (1..).zip(golden_fields(FIRST, "entry")) {
-        state.apply(index, TERM, &Entry::decode(&bytes(fields[0])).expect(fields[1]));
+        state.apply(index, TERM, &LogEntry::decode(&bytes(fields[0])).expect(fields[1]));
     }
     let rows = rows_of(&state);
     assert_eq!(rows, golden_fields(FIRST, "row"));
-    let missing = Table::ALL.iter().filter(|table| table.since() == Level::OLDEST);
+    let missing = StateTable::ALL.iter().filter(|table| table.since() == Level::OLDEST);
     let missing: Vec<_> = missing.filter(|table| rows.iter().all(|row| row[2] != table.name())).collect();
     assert!(missing.is_empty(), "no row of {missing:?} is held");
 }

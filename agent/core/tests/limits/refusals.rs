@@ -1,9 +1,9 @@
 //! Input above a limit is refused before the log, and data that is already stored keeps working.
 
-use blixard_model::command::{Command, Entry, TaskOptions, TaskSpec};
+use blixard_model::command::{Command, LogEntry, TaskOptions, TaskSpec};
 use blixard_model::limits::{check_command, check_proposal};
 use blixard_model::manifest::{Manifest, VmSpec};
-use blixard_model::migration::{Failure, Report};
+use blixard_model::migration::{MigrationFailure, MigrationReport};
 use blixard_model::replication::CopyReport;
 use blixard_model::types::{Attempt, NodeId, Resources, VmName};
 use blixard_testkit::samples::{entry, migration_samples, offer, replication_samples, samples};
@@ -68,7 +68,7 @@ fn ordinary_commands_pass_and_oversized_ones_do_not() {
     };
     let instance = "db-0".parse().unwrap();
     let report = CopyReport::Failed("x".repeat(1 << 20));
-    let failed = Report::Failed(Failure::Error("x".repeat(1 << 20)));
+    let failed = MigrationReport::Failed(MigrationFailure::Error("x".repeat(1 << 20)));
     let node = NodeId(1);
     let attempt = Attempt(1);
     let migration = Command::ReportMigration { node, instance: "db-0".parse().unwrap(), attempt, report: failed };
@@ -99,7 +99,7 @@ fn a_stored_vm_above_the_limits_is_decoded_placed_and_replaced() {
     let stored = entry(declare(VmSpec { requires: requires.clone(), ..vm("web", 1) }));
     assert!(check_command(&stored.command).is_err());
     let mut cluster = Cluster::new(&host(requires));
-    cluster.apply(Entry::decode(&stored.encode()).unwrap().command);
+    cluster.apply(LogEntry::decode(&stored.encode()).unwrap().command);
     cluster.schedule(3, 1);
     assert_eq!(cluster.placed(), 1);
     cluster.apply(declare(vm("web", 1)));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::reconcile::Reason;
+use blixard_core::reconcile::ChangeReason;
 use blixard_core::state::RolloutPhase;
 use blixard_model::command::{Command, RolloutStep};
 use blixard_model::runner_history::HoldCause;
@@ -45,7 +45,7 @@ impl World {
                         self.checker.violate(invariant, || format!("{} runs on {data:?}", unit.runner));
                     }
                 }
-                UnitChange::StopVm(id) if action.reason == Reason::RunnerChanged => {
+                UnitChange::StopVm(id) if action.reason == ChangeReason::RunnerChanged => {
                     let unit = &placement(&self.state, &id).expect("it is placed here").unit;
                     let runner = unit.runner.clone();
                     self.update_stops.performed.insert(id.clone(), (unit.generation, runner.clone()));

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use blixard_core::reconcile::next_uses;
 use blixard_core::state::{RolloutPhase, StartBlocker, State};
-use blixard_model::command::{Command, Entry, RolloutStep, SchedulingDecision};
+use blixard_model::command::{Command, LogEntry, RolloutStep, SchedulingDecision};
 use blixard_model::runner_history::{ChoiceNumber, NextUse, RunnerHistory};
 use blixard_model::types::{Generation, InstanceId, NodeId};
 use blixard_model::unit::{Observed, UnitPhase};
@@ -70,17 +70,17 @@ pub enum Mutation {
 
 impl Mutation {
     /// Injects a bug into the effect of an entry.
-    pub fn change_entry<'a>(self, state: &State, entry: &'a Entry) -> Cow<'a, Entry> {
+    pub fn change_entry<'a>(self, state: &State, entry: &'a LogEntry) -> Cow<'a, LogEntry> {
         match (self, &entry.command) {
             (Self::ResumesWithAllHosts, Command::BeginReboots { nodes }) if nodes.is_empty() => {
                 let command = Command::BeginReboots { nodes: state.nodes().keys().copied().collect() };
-                Cow::Owned(Entry { command, ..entry.clone() })
+                Cow::Owned(LogEntry { command, ..entry.clone() })
             }
             (Self::IgnoresConfirmation, Command::ControlRollout { vm, back: false })
                 if state.update_hold(vm).is_some() =>
             {
                 let command = Command::SetVmRunning { name: vm.clone(), running: true };
-                Cow::Owned(Entry { command, ..entry.clone() })
+                Cow::Owned(LogEntry { command, ..entry.clone() })
             }
             _ => Cow::Borrowed(entry),
         }

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use blixard_core::schedule::LossEstimator;
-use blixard_core::state::{Admission, State};
+use blixard_core::state::{ReserveAdmission, State};
 use blixard_model::command::{Command, InstancePhase, SchedulingDecision};
 use blixard_model::manifest::{PlacementRules, SchedulingPolicy, Strategy};
 use blixard_model::types::{Availability, InstanceId, NodeId};
@@ -238,5 +238,5 @@ impl World {
 }
 
 pub fn is_deferred(state: &State, id: &InstanceId) -> bool {
-    state.needs_admission(id) && matches!(state.scheduling_record(id).admission, Admission::Deferred(_))
+    state.needs_admission(id) && matches!(state.scheduling_record(id).admission, ReserveAdmission::Deferred(_))
 }

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use blixard_core::predict::forecast::Forecast;
 use blixard_core::schedule::maintenance::admission::{InFlight, check_request};
 use blixard_core::schedule::maintenance::reboots;
-use blixard_core::schedule::{self, Clock, ClockMonitor, Pass};
+use blixard_core::schedule::{self, ClockMonitor, LeaderClock, Pass};
 use blixard_core::state::{RolloutPhase, State};
-use blixard_model::command::{Command, Entry, ManifestReply, Reply};
+use blixard_model::command::{Command, LogEntry, ManifestReply, Reply};
 use blixard_model::manifest::{AdoptionPolicy, Manifest, SchedulingPolicy};
 use blixard_model::types::{Hash, NodeId, Term, Timestamp};
 use blixard_testkit::fixture::{self, SEALED_KEY};
@@ -37,7 +37,7 @@ const MIN_POLL_MS: u64 = 7_000;
 /// An entry that is appended and not yet applied.
 #[derive(Clone)]
 pub struct Appended {
-    pub entry: Entry,
+    pub entry: LogEntry,
     /// What the cluster could know when the entry was appended.
     pub knowledge: Knowledge,
     /// The declarations that are current after the entry, if it is about a manifest and has been applied.
@@ -168,7 +168,7 @@ impl World {
         self.hosts[..3].iter().filter(|host| host.is_up()).count() >= 2
     }
 
-    pub fn clock(&mut self) -> Clock {
+    pub fn clock(&mut self) -> LeaderClock {
         let wall = Timestamp(self.wall_offset + self.now);
         if self.mutation == Mutation::TrustsWallClock { wall.into() } else { self.leader.monitor.read(wall, self.now) }
     }
@@ -390,7 +390,7 @@ impl World {
     }
 
     /// Returns the decisions of the scheduler's next slices, up to the first that has any.
-    fn schedule(&mut self, clock: Clock) -> Vec<Command> {
+    fn schedule(&mut self, clock: LeaderClock) -> Vec<Command> {
         let mut pass = self.leader.pass.take().unwrap_or_else(Pass::finished);
         if pass.is_finished() || (pass.may_restart() && self.leader.is_dirty) {
             self.leader.is_dirty = false;

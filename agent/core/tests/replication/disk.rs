@@ -1,6 +1,6 @@
 //! Files behind a page cache, and what a guest may expect to find in them.
 
-use blixard_model::replication::{Content, CopyRecord};
+use blixard_model::replication::{CopyContent, CopyRecord};
 use blixard_model::types::Generation;
 use blixard_testkit::random::Random;
 
@@ -94,7 +94,7 @@ impl StandbyCopy {
     }
 
     pub fn last_complete(&self) -> Blocks {
-        let undo = if self.record.content == Content::Partial { self.undo } else { [None; BLOCKS] };
+        let undo = if self.record.content == CopyContent::Partial { self.undo } else { [None; BLOCKS] };
         std::array::from_fn(|block| undo[block].unwrap_or(self.image.cache[block]))
     }
 }

@@ -1,6 +1,6 @@
 //! The processes that change an instance's volumes: the launcher, the hypervisor with its guest, and a restore job.
 
-use blixard_model::replication::{Fate, Guard, Order};
+use blixard_model::replication::{Fate, Guard, ReplicationOrder};
 use blixard_model::types::{Hypervisor, NodeId, StorePath};
 use blixard_model::unit::Volumes;
 
@@ -194,7 +194,7 @@ impl World {
 
     /// Asks the relay to end its guarantee. Returns whether the volumes may change without their copy.
     pub fn diverge(&mut self, host: usize) -> bool {
-        if !matches!(self.hosts[host].run.order, Some(Order::Primary(_))) {
+        if !matches!(self.hosts[host].run.order, Some(ReplicationOrder::Primary(_))) {
             return true;
         }
         self.hosts[host].has(Part::Relay) && self.request_divergence(host)

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use blixard_core::state::{Assignment, State};
 use blixard_model::migration;
-use blixard_model::replication::{CopyReport, Guard, Order};
+use blixard_model::replication::{CopyReport, Guard, ReplicationOrder};
 use blixard_model::types::{Attempt, Failover, Generation, Hash, InstanceId, NodeId};
 use blixard_model::unit::VmUnit;
 use blixard_testkit::random::Random;
@@ -40,7 +40,7 @@ pub enum Part {
 /// The run directory, which is lost at boot.
 #[derive(Clone, Default)]
 pub struct RunDir {
-    pub order: Option<Order>,
+    pub order: Option<ReplicationOrder>,
     /// The stored guards of the standby and of any successor. Empty until the relay has been a primary.
     pub guards: Vec<Guard>,
     /// What each standby is expected to prove. Only the histories with rollbacks store that.
@@ -49,8 +49,8 @@ pub struct RunDir {
     pub writer: Option<u32>,
     pub report: Option<(Attempt, CopyReport)>,
     pub units: BTreeMap<InstanceId, VmUnit>,
-    pub migration: Option<migration::Order>,
-    pub migration_report: Option<(Attempt, migration::Report)>,
+    pub migration: Option<migration::MigrationOrder>,
+    pub migration_report: Option<(Attempt, migration::MigrationReport)>,
     /// Whether a thread of the relay has begun to send the guest, and has not ended in order.
     pub was_sending: bool,
     pub hold: Option<Hold>,

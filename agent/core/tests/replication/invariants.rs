@@ -2,7 +2,7 @@
 
 use blixard_core::state::Instance;
 use blixard_model::command::Command;
-use blixard_model::replication::{Content, CopyMode, CopyReport, CopyState, Handover, Standby};
+use blixard_model::replication::{CopyContent, CopyMode, CopyReport, CopyState, Standby, VolumeHandover};
 use blixard_model::types::{Attempt, Generation, NodeId};
 
 use super::damage::survival::Survival;
@@ -166,7 +166,7 @@ impl World {
         let is_swap = after.standby.is_some_and(|standby| standby.continues.is_some());
         self.checker.counts.swaps += u64::from(is_swap);
         self.checker.superseded = if is_swap || before.incoming.is_some() { None } else { before.place };
-        if standby.handover == Some(Handover::OlderCopy) {
+        if standby.handover == Some(VolumeHandover::OlderCopy) {
             let copy = self.hosts[index_of(standby.node)].copy;
             let is_unclean = copy.is_some_and(|copy| copy.record.unclean_at.is_some());
             let blocks = copy.map(|copy| copy.image.disk);
@@ -228,15 +228,15 @@ impl World {
     fn is_copy_as_recorded(&self, standby: Standby, expected: Expected) -> bool {
         let host = &self.hosts[index_of(standby.node)];
         match (standby.copy, host.copy.filter(|copy| copy.record.attempt == standby.attempt)) {
-            _ if standby.handover == Some(Handover::OlderCopy) => true,
+            _ if standby.handover == Some(VolumeHandover::OlderCopy) => true,
             _ if self.checker.undetected_rollback == Some(standby.attempt) => true,
             // The host has yet to say whether it can continue the earlier attempt.
             (CopyState::InSync, None) if standby.continues.is_some() => true,
             (CopyState::InSync | CopyState::Sealed, None) => false,
             (CopyState::Sealed, Some(copy)) => {
-                copy.record.content == Content::Sealed && expected.admits(copy.image.disk)
+                copy.record.content == CopyContent::Sealed && expected.admits(copy.image.disk)
             }
-            (CopyState::InSync, Some(copy)) if copy.record.content != Content::Partial => {
+            (CopyState::InSync, Some(copy)) if copy.record.content != CopyContent::Partial => {
                 match copy.record.unsynced_in {
                     Some(boot) if standby.mode != CopyMode::SyncedReplica => {
                         boot != host.boot() || expected.admits(copy.image.cache)

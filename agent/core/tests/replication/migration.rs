@@ -8,9 +8,9 @@ use std::mem::discriminant;
 
 use blixard_core::reconcile::migration_orders;
 use blixard_core::state::State;
-use blixard_model::migration::{Failure, Order, Report, Step};
+use blixard_model::migration::{MigrationFailure, MigrationOrder, MigrationReport, MigrationStep};
 use blixard_model::types::{Attempt, NodeId, StorePath};
-use blixard_model::unit::Incoming;
+use blixard_model::unit::IncomingGuest;
 
 use super::guest::{RunState, WritingGuest};
 use super::host::Part;
@@ -43,13 +43,13 @@ pub struct Migrations {
 #[derive(Clone, Debug)]
 pub enum Hold {
     Sent(Attempt),
-    Incoming(Incoming),
+    Incoming(IncomingGuest),
 }
 
 impl Hold {
     pub fn attempt(&self) -> Attempt {
         match self {
-            Self::Sent(attempt) | Self::Incoming(Incoming { attempt, .. }) => *attempt,
+            Self::Sent(attempt) | Self::Incoming(IncomingGuest { attempt, .. }) => *attempt,
         }
     }
 }
@@ -74,7 +74,7 @@ enum Message {
 /// The relay's thread for one step of a migration.
 #[derive(Clone, Debug)]
 pub struct Migrator {
-    order: Order,
+    order: MigrationOrder,
     position: Position,
     /// The hypervisor's process.
     process: Option<u32>,
@@ -99,8 +99,8 @@ enum Position {
     Done,
 }
 
-fn error(message: &str) -> Failure {
-    Failure::Error(message.to_owned())
+fn error(message: &str) -> MigrationFailure {
+    MigrationFailure::Error(message.to_owned())
 }
 
 impl World {
@@ -123,21 +123,21 @@ impl World {
         let order = migrator.order.clone();
         let position = migrator.position;
         let result = match order.step {
-            Step::Check => self.check(host).map(|booted| self.finish(host, Report::Checked(booted))),
-            Step::Send { to, .. } => self.send(host, position, order.attempt, to),
-            Step::Release => {
+            MigrationStep::Check => self.check(host).map(|booted| self.finish(host, MigrationReport::Checked(booted))),
+            MigrationStep::Send { to, .. } => self.send(host, position, order.attempt, to),
+            MigrationStep::Release => {
                 self.release(host);
                 Ok(())
             }
-            Step::Receive { from, .. } => self.receive_guest(host, position, &order, from),
-            Step::Activate { is_installed } => {
+            MigrationStep::Receive { from, .. } => self.receive_guest(host, position, &order, from),
+            MigrationStep::Activate { is_installed } => {
                 self.activate(host, position, order.attempt, is_installed);
                 Ok(())
             }
         };
         if let Err(failure) = result {
             self.migrator(host).stream = None;
-            self.finish(host, Report::Failed(failure));
+            self.finish(host, MigrationReport::Failed(failure));
         }
     }
 
@@ -145,7 +145,7 @@ impl World {
     fn follow_order(&mut self, host: usize) {
         let order = self.hosts[host].run.migration.clone();
         let migrator = self.hosts[host].relay.migrator.as_mut();
-        let kind = |order: &Order| (order.attempt, discriminant(&order.step));
+        let kind = |order: &MigrationOrder| (order.attempt, discriminant(&order.step));
         match (migrator, &order) {
             (Some(migrator), Some(order)) if kind(&migrator.order) == kind(order) => {
                 return migrator.order = order.clone();
@@ -178,12 +178,12 @@ impl World {
         migrator.steps = 0;
     }
 
-    fn publish(&mut self, host: usize, report: Report) {
+    fn publish(&mut self, host: usize, report: MigrationReport) {
         self.note(|| format!("node{} reports {report:?}", host + 1));
         self.hosts[host].run.migration_report = Some((self.migrator(host).order.attempt, report));
     }
 
-    fn finish(&mut self, host: usize, report: Report) {
+    fn finish(&mut self, host: usize, report: MigrationReport) {
         self.publish(host, report);
         self.migrator(host).position = Position::Done;
     }
@@ -205,7 +205,7 @@ impl World {
     }
 
     /// Fails if the relay has waited for too long, or can see that its peer has closed the stream.
-    fn check_stream(&mut self, host: usize) -> Result<(), Failure> {
+    fn check_stream(&mut self, host: usize) -> Result<(), MigrationFailure> {
         let Migrator { stream, steps, .. } = self.migrator(host).clone();
         let is_connected = self.is_connected(host);
         let ends =
@@ -215,7 +215,7 @@ impl World {
     }
 
     /// Fails if the hypervisor with which the step began has exited.
-    fn check_process(&mut self, host: usize) -> Result<(), Failure> {
+    fn check_process(&mut self, host: usize) -> Result<(), MigrationFailure> {
         let is_same = self.hosts[host].process.as_ref().map(|process| process.id) == self.migrator(host).process;
         if is_same { Ok(()) } else { Err(error("the hypervisor has exited")) }
     }

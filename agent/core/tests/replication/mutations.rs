@@ -2,7 +2,7 @@
 
 use blixard_core::state::State;
 use blixard_model::command::Command;
-use blixard_model::replication::{CopyReport, CopyState, Fate, Guard, Order};
+use blixard_model::replication::{CopyReport, CopyState, Fate, Guard, ReplicationOrder};
 use blixard_testkit::sim::seeds::{assert_violates, check};
 
 use super::history::{simulate, simulate_guarantees};
@@ -104,9 +104,9 @@ impl Mutation {
     }
 
     /// Injects a bug into the order of a host with this `view`.
-    pub fn change_order(self, view: &State, order: Option<Order>) -> Option<Order> {
+    pub fn change_order(self, view: &State, order: Option<ReplicationOrder>) -> Option<ReplicationOrder> {
         let superseded = view.directories().find(|(_, directory)| directory.fate == Fate::Superseded);
-        let removal = superseded.map(|(_, directory)| Order::Remove { since: directory.since });
+        let removal = superseded.map(|(_, directory)| ReplicationOrder::Remove { since: directory.since });
         if self == Self::RemovesBeforeInstall { order.or(removal) } else { order }
     }
 }

@@ -6,7 +6,7 @@ use blixard_core::predict::forecast::{Drain, DrainedVolumes, Forecast, drain_pla
 use blixard_core::state::{EpochOrigin, InitialNode, Instance};
 use blixard_model::command::{Command, Downtime};
 use blixard_model::manifest::VmSpec;
-use blixard_model::replication::{Content, Guard};
+use blixard_model::replication::{CopyContent, Guard};
 use blixard_model::types::{Availability, Hypervisor, NodeId, VmName};
 use blixard_model::unit::Volumes;
 
@@ -174,7 +174,7 @@ impl World {
         let Some(host) = self.state.standby(&DB).map(|standby| index_of(standby.node)) else { return };
         self.fail(host, Part::StorageNetwork, 30);
         for _ in 0..60 {
-            if self.hosts[host].copy.is_some_and(|copy| copy.record.content == Content::Partial) {
+            if self.hosts[host].copy.is_some_and(|copy| copy.record.content == CopyContent::Partial) {
                 break;
             }
             self.run_round();

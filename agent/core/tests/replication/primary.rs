@@ -1,6 +1,6 @@
 //! The relay of a primary, around the real `Guard`.
 
-use blixard_model::replication::{CopyReport, CopyState, Denial, Guard, Order, PrimaryOrder};
+use blixard_model::replication::{CopyReport, CopyState, Denial, Guard, PrimaryOrder, ReplicationOrder};
 use blixard_model::types::{Attempt, NodeId};
 
 use super::disk::{BLOCKS, Proof};
@@ -99,7 +99,7 @@ impl World {
             own.relay.primaries.iter_mut().for_each(|primary| primary.is_equal = false);
             own.relay.handoff = None;
         }
-        let Some(Order::Primary(order)) = own.run.order.clone() else {
+        let Some(ReplicationOrder::Primary(order)) = own.run.order.clone() else {
             self.end_primary_role(host);
             return None;
         };
@@ -166,7 +166,7 @@ impl World {
             let vouches = is_equal && has_left && matches!(primary.guard, Guard::Held(_));
             own.relay.handoff = vouches.then_some((primary.attempt, own.stamp));
         }
-        if !own.uses_copy() && !matches!(own.run.order, Some(Order::Install { .. })) {
+        if !own.uses_copy() && !matches!(own.run.order, Some(ReplicationOrder::Install { .. })) {
             // Without a standby, the mirror is detached.
             own.process.iter_mut().filter_map(Process::guest).for_each(|guest| guest.is_mirrored = false);
             own.run.guards.fill(Guard::Free);

@@ -1,7 +1,7 @@
 //! The relay of a standby, around the real `CopyRecord`, and its installation and removal of volumes.
 
 use blixard_model::replication::{
-    Content, CopyMode, CopyReport, CopyState, Denial, Guard, Order, StandbyOrder, StandbyStep,
+    CopyContent, CopyMode, CopyReport, CopyState, Denial, Guard, ReplicationOrder, StandbyOrder, StandbyStep,
 };
 use blixard_model::types::{Attempt, Generation, NodeId, Timestamp};
 
@@ -42,7 +42,7 @@ impl World {
         }
         let primary = self.read_primary_order(host);
         let order = self.hosts[host].run.order.clone();
-        let standby = if let Some(Order::Standby(order)) = &order { Some(order) } else { None };
+        let standby = if let Some(ReplicationOrder::Standby(order)) = &order { Some(order) } else { None };
         if self.hosts[host]
             .relay
             .session
@@ -51,7 +51,9 @@ impl World {
             self.end_session(host);
         }
         // Before the agent has its first view, a missing order means nothing.
-        if self.hosts[host].view.is_some() && !matches!(order, Some(Order::Standby(_) | Order::Install { .. })) {
+        if self.hosts[host].view.is_some()
+            && !matches!(order, Some(ReplicationOrder::Standby(_) | ReplicationOrder::Install { .. }))
+        {
             if self.mutation == Mutation::DeletesFormerCopy {
                 self.hosts[host].copy = None;
             }
@@ -59,9 +61,11 @@ impl World {
         }
         let report = match (&order, primary) {
             (_, Some(order)) => self.run_primary(host, &order),
-            (Some(Order::Standby(order)), _) => self.run_standby(host, order).map(|report| (order.attempt, report)),
-            (Some(Order::Install { attempt, since }), _) => self.install(host, *attempt, *since),
-            (Some(Order::Remove { since }), _) => {
+            (Some(ReplicationOrder::Standby(order)), _) => {
+                self.run_standby(host, order).map(|report| (order.attempt, report))
+            }
+            (Some(ReplicationOrder::Install { attempt, since }), _) => self.install(host, *attempt, *since),
+            (Some(ReplicationOrder::Remove { since }), _) => {
                 self.take_directory(host, *since);
                 None
             }
@@ -147,7 +151,7 @@ impl World {
         self.hosts[host].relay.handoff = Some((attempt, self.hosts[host].stamp));
         let copy = self.copy(host);
         for (block, old) in copy.image.cache.iter_mut().zip(std::mem::take(&mut copy.undo)) {
-            if copy.record.content == Content::Partial
+            if copy.record.content == CopyContent::Partial
                 && let Some(old) = old
             {
                 *block = old;
@@ -229,7 +233,7 @@ impl World {
             }
             (_, None) => return,
             // A migration seals the copy during a session.
-            _ if self.copy(host).record.content == Content::Sealed => {
+            _ if self.copy(host).record.content == CopyContent::Sealed => {
                 self.end_session(host);
                 Response::Denied(Denial::Sealed)
             }
@@ -293,7 +297,7 @@ impl World {
     fn write(&mut self, host: usize, block: usize, value: u32) {
         let keeps_undo_log = self.mutation != Mutation::SkipsUndoLog;
         let copy = self.copy(host);
-        if keeps_undo_log && copy.record.content == Content::Partial && copy.record.held_at().is_some() {
+        if keeps_undo_log && copy.record.content == CopyContent::Partial && copy.record.held_at().is_some() {
             copy.undo[block].get_or_insert(copy.image.cache[block]);
         }
         copy.image.cache[block] = value;

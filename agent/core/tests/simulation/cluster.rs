@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::driver::{DriverStatus, MembershipChange, PeerDisk, Position};
+use blixard_core::driver::{DriverStatus, LogPosition, MembershipChange, PeerDisk};
 use blixard_core::lease::Liveness;
 use blixard_core::membership::{self, MembershipStep};
 use blixard_core::state::State;
-use blixard_model::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo};
+use blixard_model::command::{Command, LogEntry, ManifestOrigin, NewNode, NodeInfo};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{Hash, NodeId, NodeRole, RaftId, Resources, Term, Timestamp};
 use blixard_testkit::fixture::{self, ANONYMOUS_KEY};
@@ -57,10 +57,10 @@ pub fn propose(server: &mut Server, command: Command) -> bool {
 }
 
 /// Applies `command` to `state` if it is a cluster command, and returns whether it is.
-pub fn apply(state: &mut State, at: Position, command: &[u8]) -> bool {
+pub fn apply(state: &mut State, at: LogPosition, command: &[u8]) -> bool {
     let is_about_members = command.first() != Some(&CLIENT);
     if is_about_members {
-        let entry = Entry::decode(command).expect("the test encoded this entry");
+        let entry = LogEntry::decode(command).expect("the test encoded this entry");
         state.apply(at.index, Term(at.term), &entry);
     }
     is_about_members

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::driver::{Checkpoint, LogStore, Position};
+use blixard_core::driver::{Checkpoint, LogPosition, LogStore};
 use blixard_core::state;
 use blixard_testkit::log_image::Image;
 use raft::eraftpb::{Entry, HardState};
@@ -82,7 +82,7 @@ impl LogStore for LogDisk {
         Ok(())
     }
 
-    fn restart(&mut self, base: Position, hard_state: &HardState) -> Result<(), Failed> {
+    fn restart(&mut self, base: LogPosition, hard_state: &HardState) -> Result<(), Failed> {
         spend(&mut self.writes_left, Failed::Log)?;
         if self.fault != DiskFault::ForgetsRestarts {
             self.live.restart(base, hard_state);
@@ -158,7 +158,7 @@ pub struct Disks {
 /// A write that was reported as done but has not reached the WAL yet.
 pub enum DeferredWrite {
     Write(Vec<Entry>, Option<HardState>),
-    Restart(Position, HardState),
+    Restart(LogPosition, HardState),
 }
 
 /// A log that reports success immediately and queues the writes for the real WAL.
@@ -170,7 +170,7 @@ impl LogStore for DeferringLog<'_> {
         self.0.push(DeferredWrite::Write(entries.to_vec(), hard_state.cloned()));
         Ok(())
     }
-    fn restart(&mut self, base: Position, hard_state: &HardState) -> Result<(), Failed> {
+    fn restart(&mut self, base: LogPosition, hard_state: &HardState) -> Result<(), Failed> {
         self.0.push(DeferredWrite::Restart(base, hard_state.clone()));
         Ok(())
     }

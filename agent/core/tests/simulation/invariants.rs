@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::driver::{Committed, Content, Membership, Message, Position, Role};
+use blixard_core::driver::{Committed, EntryContent, LogPosition, Membership, Message, RaftRole};
 use blixard_model::types::RaftId;
 use blixard_testkit::log_image::Image;
 use raft::eraftpb::{Entry, MessageType};
@@ -29,7 +29,7 @@ pub struct Checker {
     committed: BTreeMap<u64, Committed>,
     /// The membership after each index that changed it.
     memberships: BTreeMap<u64, Membership>,
-    pub acknowledged: BTreeMap<Vec<u8>, Position>,
+    pub acknowledged: BTreeMap<Vec<u8>, LogPosition>,
     pub counts: Counts,
     /// Servers that were asked for a snapshot before they could offer it, with the snapshot's index.
     early_snapshot_requests: BTreeSet<(RaftId, u64)>,
@@ -112,7 +112,7 @@ impl Checker {
     }
 
     fn count_early_snapshot_requests(&mut self, server: &Server) {
-        let leads = server.status().soft.role == Role::Leader;
+        let leads = server.status().soft.role == RaftRole::Leader;
         if leads && server.store.installed && server.wants_checkpoint() {
             let is_new = self.early_snapshot_requests.insert((server.id, server.store.checkpoint.position.index));
             self.counts.after_install.snapshot_requests += u64::from(is_new);
@@ -123,7 +123,7 @@ impl Checker {
         let status = server.status();
         let image = &server.log.durable;
         // A single voter leads before its term is on disk. No other server has seen that term, and a crash reverts it.
-        if status.soft.role == Role::Leader && image.hard_state.term >= status.term {
+        if status.soft.role == RaftRole::Leader && image.hard_state.term >= status.term {
             let (leader, _) = self.leaders.entry(status.term).or_insert_with(|| {
                 self.counts.elections += 1;
                 self.counts.after_install.elections += u64::from(server.store.installed);
@@ -173,7 +173,7 @@ impl Checker {
 
     fn committed_entries_are_durable_on_a_quorum(&mut self, committed: &[Committed], servers: &[&Server]) {
         for entry in committed {
-            let Position { index, term } = entry.position;
+            let LogPosition { index, term } = entry.position;
             if self.committed.contains_key(&index) {
                 continue;
             }
@@ -190,7 +190,7 @@ impl Checker {
             let is_quorum = |voters: &&BTreeSet<RaftId>| voters.iter().filter(holds).count() * 2 > voters.len();
             let enough = voters.iter().any(is_quorum);
             assert!(enough, "seed {}: {index} committed on the disks of no quorum of {voters:?}", self.seed);
-            if let Content::Membership { change, .. } = &entry.content {
+            if let EntryContent::Membership { change, .. } = &entry.content {
                 self.counts.changes += 1;
                 self.change(index, *change);
             }
@@ -246,7 +246,7 @@ impl Checker {
         self.counts.snapshots += 1;
         for (index, command) in &state.applied {
             let known = self.committed.get(index).map(|entry| &entry.content);
-            let is_known = known == Some(&Content::Command(command.clone()));
+            let is_known = known == Some(&EntryContent::Command(command.clone()));
             assert!(is_known, "seed {}: server {} got a snapshot of another history", self.seed, server.id);
         }
     }
@@ -254,7 +254,7 @@ impl Checker {
     fn acknowledged_commands_are_committed(&mut self, output: &Output) {
         for (command, position) in &output.acknowledged {
             let known = self.committed.get(&position.index).map(|entry| &entry.content);
-            let is_known = known == Some(&Content::Command(command.clone()));
+            let is_known = known == Some(&EntryContent::Command(command.clone()));
             assert!(is_known, "seed {}: acknowledged at {position:?}, where {known:?} stands", self.seed);
             self.acknowledged.insert(command.clone(), *position);
         }

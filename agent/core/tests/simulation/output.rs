@@ -1,6 +1,6 @@
 //! The output of a simulated server.
 
-use blixard_core::driver::{Committed, Message, Position, ProposalOutcome, SoftState};
+use blixard_core::driver::{Committed, LogPosition, Message, ProposalOutcome, SoftState};
 use blixard_model::types::{NodeId, RaftId};
 
 use super::disk::State;
@@ -13,7 +13,7 @@ pub struct Output {
     pub log_latency: Option<Time>,
     pub store_latency: Option<Time>,
     pub committed: Vec<Committed>,
-    pub acknowledged: Vec<(Vec<u8>, Position)>,
+    pub acknowledged: Vec<(Vec<u8>, LogPosition)>,
     pub outcomes: Vec<(Vec<u8>, ProposalOutcome)>,
     /// For each read: its read index, and the last index that was acknowledged before the read was requested.
     pub reads: Vec<(u64, u64)>,

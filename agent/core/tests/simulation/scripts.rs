@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use blixard_core::driver::{
-    Driver, Membership, MembershipChange, Message, Peer, ProposalOutcome, ProposeError, ReadError, Recovered,
-    RefusedMessage, Role, Settings, Write,
+    Driver, DriverSettings, Membership, MembershipChange, Message, PeerStatus, ProposalOutcome, RaftRole, ReadError,
+    Recovered, RefusedMessage, RefusedProposal, WalWrite,
 };
 use blixard_model::types::{NodeId, RaftId};
 use raft::eraftpb::{Entry, HardState, MessageType};
@@ -72,9 +72,9 @@ fn leadership_transfer_reaches_its_target_and_blocks_proposals() {
     let new = other_than(&world, &[old]);
     let from = world.trace.len();
     world.with(old, |server| server.driver().transfer_leader(new)).unwrap();
-    assert_eq!(world.with(old, |server| server.driver().propose(vec![1])), Err(ProposeError::Busy));
-    world.until("the new leader", |world| world.status(new).soft.role == Role::Leader);
-    assert_eq!((world.elect(), world.status(old).soft.role), (new, Role::Follower));
+    assert_eq!(world.with(old, |server| server.driver().propose(vec![1])), Err(RefusedProposal::Busy));
+    world.until("the new leader", |world| world.status(new).soft.role == RaftRole::Leader);
+    assert_eq!((world.elect(), world.status(old).soft.role), (new, RaftRole::Follower));
     assert_golden_trace(&world, from, include_str!("traces/transfer.txt"));
 }
 
@@ -153,7 +153,7 @@ fn leader_retains_entries_for_an_active_lagging_follower() {
         [leader, other].iter().all(|id| world.servers[id].commands() == commands)
     });
     world.heal();
-    let is_missed = |peer: &Peer| peer.id == laggard && !peer.recently_active;
+    let is_missed = |peer: &PeerStatus| peer.id == laggard && !peer.recently_active;
     assert!(!world.status(leader).peers.iter().any(is_missed), "the lagging peer was unreachable for too long");
     assert!(world.status(other).first_index > lacks, "nothing is retained for a lagging peer");
     world.until("catch-up of the lagging server", |world| world.servers[&laggard].commands() == commands);
@@ -164,27 +164,28 @@ fn leader_retains_entries_for_an_active_lagging_follower() {
 fn only_the_leader_accepts_proposals_and_followers_name_it() {
     let mut world = three(3);
     let propose = |world: &mut World, id, command| world.with(id, |server| server.driver().propose(command));
-    assert_eq!(propose(&mut world, RaftId(1), vec![1]), Err(ProposeError::NotLeader { leader: None }));
+    assert_eq!(propose(&mut world, RaftId(1), vec![1]), Err(RefusedProposal::NotLeader { leader: None }));
     let leader = world.elect();
     let follower = other_than(&world, &[leader]);
-    assert_eq!(propose(&mut world, follower, vec![1]), Err(ProposeError::NotLeader { leader: Some(leader) }));
-    assert_eq!(propose(&mut world, leader, vec![]), Err(ProposeError::Empty));
+    assert_eq!(propose(&mut world, follower, vec![1]), Err(RefusedProposal::NotLeader { leader: Some(leader) }));
+    assert_eq!(propose(&mut world, leader, vec![]), Err(RefusedProposal::Empty));
     let long = vec![0; blixard_model::command::MAX_BYTES + 1];
-    assert!(matches!(propose(&mut world, leader, long), Err(ProposeError::TooLong { .. })));
+    assert!(matches!(propose(&mut world, leader, long), Err(RefusedProposal::TooLong { .. })));
 }
 
 #[test]
 fn leader_is_busy_at_the_uncommitted_size_limit() {
-    let settings = Settings { max_message_bytes: 100, max_uncommitted_bytes: 100, ..Settings::new(FOUNDER, 0) };
+    let settings =
+        DriverSettings { max_message_bytes: 100, max_uncommitted_bytes: 100, ..DriverSettings::new(FOUNDER, 0) };
     let mut driver = Driver::new(settings, Recovered::uninitialised(FOUNDER)).unwrap();
     let mut log = LogDisk::default();
     driver.campaign_if_sole_voter();
     for _ in 0..2 {
         driver.propose(vec![1; 60]).unwrap();
-        assert_eq!(driver.propose(vec![1; 60]), Err(ProposeError::Busy));
+        assert_eq!(driver.propose(vec![1; 60]), Err(RefusedProposal::Busy));
         // The server's own disk is the quorum.
         let write = driver.next_batch().unwrap().write;
-        let durable = Write::write_all(write.into_iter().collect(), &mut log).unwrap().unwrap();
+        let durable = WalWrite::write_all(write.into_iter().collect(), &mut log).unwrap().unwrap();
         driver.persisted(durable);
         assert!(!driver.next_batch().unwrap().committed.is_empty());
     }
@@ -198,7 +199,7 @@ fn isolated_leaders_proposal_is_superseded_by_its_successor() {
     world.isolate(old);
     let lost = world.propose(old).unwrap();
     world.until("a successor", |world| world.leader().is_some_and(|id| id != old));
-    world.until("step-down of the old leader", |world| world.status(old).soft.role != Role::Leader);
+    world.until("step-down of the old leader", |world| world.status(old).soft.role != RaftRole::Leader);
     let new = world.leader().unwrap();
     let taken = world.propose(new).unwrap();
     world.heal();
@@ -233,7 +234,7 @@ fn restarted_server_that_receives_nothing_does_not_depose_the_leader() {
     world.start(restarted);
     // The others receive its messages, but their messages to it are lost.
     world.network.cut.extend(world.ids().into_iter().map(|id| (id, restarted)));
-    world.until("candidacy of the restarted server", |world| world.status(restarted).soft.role == Role::Candidate);
+    world.until("candidacy of the restarted server", |world| world.status(restarted).soft.role == RaftRole::Candidate);
     world.run_for(SECOND);
     assert_eq!((world.leader(), world.status(leader).term), (Some(leader), term));
     world.heal();
@@ -291,7 +292,7 @@ fn leader_keeps_followers_whose_disks_are_slower_than_the_election_timeout() {
 fn heartbeat_response_waits_for_its_term_but_not_for_other_writes() {
     let membership = Membership { voters: [1, 2, 3].map(RaftId).into(), ..Membership::default() };
     let recovered = Recovered { membership, ..Recovered::uninitialised(FOUNDER) };
-    let mut driver = Driver::new(Settings::new(FOUNDER, 0), recovered).unwrap();
+    let mut driver = Driver::new(DriverSettings::new(FOUNDER, 0), recovered).unwrap();
     let mut log = LogDisk::default();
     let from_leader =
         |kind: MessageType| Message { msg_type: kind.into(), from: 2, to: 1, term: 1, ..Message::default() };
@@ -300,7 +301,7 @@ fn heartbeat_response_waits_for_its_term_but_not_for_other_writes() {
     driver.step(from_leader(MessageType::MsgHeartbeat)).unwrap();
     let batch = driver.next_batch().unwrap();
     assert_eq!(kinds(&batch.send), []);
-    let durable = Write::write_all(batch.write.into_iter().collect(), &mut log).unwrap().unwrap();
+    let durable = WalWrite::write_all(batch.write.into_iter().collect(), &mut log).unwrap().unwrap();
     assert_eq!(kinds(&driver.persisted(durable)), [MessageType::MsgHeartbeatResponse]);
 
     let entries = vec![Entry { index: 1, term: 1, ..Entry::default() }];
@@ -308,7 +309,7 @@ fn heartbeat_response_waits_for_its_term_but_not_for_other_writes() {
     let write = driver.next_batch().unwrap().write;
     driver.step(from_leader(MessageType::MsgHeartbeat)).unwrap();
     assert_eq!(kinds(&driver.next_batch().unwrap().send), [MessageType::MsgHeartbeatResponse]);
-    let durable = Write::write_all(write.into_iter().collect(), &mut log).unwrap().unwrap();
+    let durable = WalWrite::write_all(write.into_iter().collect(), &mut log).unwrap().unwrap();
     assert_eq!(kinds(&driver.persisted(durable)), [MessageType::MsgAppendResponse]);
 }
 
@@ -319,14 +320,14 @@ fn rolled_back_disk_is_detected_despite_a_longer_log_and_earlier_appends() {
     let entries = (1..10).map(|index| entry(index, 1)).collect();
     let hard_state = HardState { term: 1, ..HardState::default() };
     let recovered = Recovered { membership, entries, hard_state, ..Recovered::uninitialised(FOUNDER) };
-    let mut driver = Driver::new(Settings::new(FOUNDER, 0), recovered).unwrap();
+    let mut driver = Driver::new(DriverSettings::new(FOUNDER, 0), recovered).unwrap();
     let mut log = LogDisk::default();
     let mut receive = |kind: MessageType, at: (u64, u64), entries, commit| {
         let (index, log_term) = at;
         let from_leader = Message { msg_type: kind.into(), from: 2, to: 1, term: 2, ..Message::default() };
         let result = driver.step(Message { index, log_term, entries, commit, ..from_leader });
         let turns = std::iter::from_fn(|| driver.next_batch());
-        let durable = Write::write_all(turns.filter_map(|batch| batch.write).collect(), &mut log).unwrap();
+        let durable = WalWrite::write_all(turns.filter_map(|batch| batch.write).collect(), &mut log).unwrap();
         if let Some(durable) = durable {
             driver.persisted(durable);
         }
@@ -354,7 +355,7 @@ fn learner_replicates_the_log_and_is_promoted_only_once_caught_up() {
     world.change(FOUNDER, MembershipChange::AddLearner(joiner)).unwrap();
     world.run_for(100 * MILLISECOND);
     for id in [joiner, RaftId(9)] {
-        assert_eq!(world.change(FOUNDER, MembershipChange::Promote(id)), Err(ProposeError::NotCaughtUp { id }));
+        assert_eq!(world.change(FOUNDER, MembershipChange::Promote(id)), Err(RefusedProposal::NotCaughtUp { id }));
     }
     world.install(joiner);
     let keeps_up = |world: &World| world.status(FOUNDER).peers.iter().all(|peer| peer.caught_up);
@@ -373,10 +374,10 @@ fn membership_changes_are_serialised_and_a_leader_cannot_remove_itself() {
     let leader = world.elect();
     world.change(leader, MembershipChange::AddLearner(RaftId(8))).unwrap();
     let second = world.change(leader, MembershipChange::AddLearner(RaftId(9)));
-    assert_eq!(second, Err(ProposeError::ChangePending));
+    assert_eq!(second, Err(RefusedProposal::ChangePending));
     world.until("the first", |world| world.status(leader).membership.learners.len() == 1);
     let itself = world.change(leader, MembershipChange::Remove(leader));
-    assert_eq!(itself, Err(ProposeError::RemovesLeader { id: leader }));
+    assert_eq!(itself, Err(RefusedProposal::RemovesLeader { id: leader }));
 }
 
 #[test]
@@ -412,7 +413,7 @@ fn leader_removed_by_its_predecessor_steps_down_and_the_others_continue() {
     world.crash(old);
     world.heal();
     world.until("the removal", |world| world.status(removed).membership.voters.len() == 2);
-    assert_eq!(world.status(removed).soft.role, Role::Follower, "only it could lead, and it did");
+    assert_eq!(world.status(removed).soft.role, RaftRole::Follower, "only it could lead, and it did");
     world.start(old);
     world.until("a leader among those left", |world| {
         world.leader().is_some_and(|id| id != removed && world.status(id).membership.voters.len() == 2)
@@ -439,11 +440,11 @@ fn reads_are_answered_on_the_leader_and_on_a_follower() {
 #[test]
 #[should_panic(expected = "the node must stop")]
 fn failed_write_is_never_skipped() {
-    let mut driver = Driver::new(Settings::new(FOUNDER, 0), Recovered::uninitialised(FOUNDER)).unwrap();
+    let mut driver = Driver::new(DriverSettings::new(FOUNDER, 0), Recovered::uninitialised(FOUNDER)).unwrap();
     driver.campaign_if_sole_voter();
     drop(driver.next_batch().unwrap().write.unwrap());
     driver.propose(vec![1]).unwrap();
     let write = driver.next_batch().unwrap().write.unwrap();
-    let durable = Write::write_all(vec![write], &mut LogDisk::default()).unwrap().unwrap();
+    let durable = WalWrite::write_all(vec![write], &mut LogDisk::default()).unwrap().unwrap();
     let _ = driver.persisted(durable);
 }

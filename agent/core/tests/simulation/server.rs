@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use blixard_core::driver::{
-    Checkpoint, Committed, Content, Driver, DriverStatus, Install, LogStore, Membership, MembershipChange, Message,
-    ProposalOutcome, Proposals, ReadId, RefusedMessage, Role, Settings, Write, hard_state_after_snapshot,
+    Checkpoint, Committed, Driver, DriverSettings, DriverStatus, EntryContent, Install, LogStore, Membership,
+    MembershipChange, Message, ProposalOutcome, Proposals, RaftRole, ReadId, RefusedMessage, WalWrite,
+    hard_state_after_snapshot,
 };
 use blixard_core::state;
 use blixard_model::types::{NodeId, RaftId};
@@ -47,7 +48,7 @@ pub struct Server {
 struct Node {
     replica: Replica,
     state: State,
-    writing: Option<Vec<Write>>,
+    writing: Option<Vec<WalWrite>>,
     /// With [`Mutation::SendsBeforeWriting`], the writes that have not reached the WAL yet.
     deferred_writes: Vec<DeferredWrite>,
     /// The failure that requires the server to stop.
@@ -112,8 +113,8 @@ impl Server {
         let forgets = at.index == 0 || self.mutation == Mutation::ForgetsChanges;
         let membership = if forgets { self.bootstrap_membership.clone() } else { checkpoint.membership.clone() };
         // Small limits force log compaction and snapshots.
-        let keep = Settings { cache_bytes: 1_500, max_cache_bytes: 6_000, ..Settings::new(self.id, 0) };
-        let settings = Settings {
+        let keep = DriverSettings { cache_bytes: 1_500, max_cache_bytes: 6_000, ..DriverSettings::new(self.id, 0) };
+        let settings = DriverSettings {
             seed: seed ^ (self.boot << 32),
             max_committed_bytes: 600,
             lease_margin_ticks: 4 * ELECTION_TICKS,
@@ -151,7 +152,7 @@ impl Server {
         let Some(mut node) = self.node.take() else { return };
         if keeps_write && let Some(writes) = node.writing.take() {
             // The result no longer matters.
-            let _ = Write::write_all(writes, &mut self.log);
+            let _ = WalWrite::write_all(writes, &mut self.log);
         }
         self.log.crash();
         self.store.crash();
@@ -198,7 +199,7 @@ impl Server {
     /// Returns whether this server is the leader, has applied all entries of earlier terms, and is due for a check.
     pub fn decides(&mut self) -> bool {
         self.node.as_mut().is_some_and(|node| {
-            let is_due = node.failure_detector.tick(node.replica.driver.soft_state().role == Role::Leader);
+            let is_due = node.failure_detector.tick(node.replica.driver.soft_state().role == RaftRole::Leader);
             is_due && node.replica.applied.term == node.replica.driver.term()
         })
     }
@@ -260,7 +261,7 @@ impl Server {
         let mutation = self.mutation;
         let node = self.node();
         if mutation == Mutation::ReadsWithoutQuorum {
-            if node.replica.driver.soft_state().role == Role::Leader {
+            if node.replica.driver.soft_state().role == RaftRole::Leader {
                 node.output.reads.push((node.replica.driver.status().commit, known));
             }
         } else if let Ok(read) = node.replica.driver.read_index() {
@@ -284,7 +285,7 @@ impl Server {
             }
         }
         let writes = node.writing.take().unwrap_or_default();
-        if let Some(durable) = Write::write_all(writes, log)? {
+        if let Some(durable) = WalWrite::write_all(writes, log)? {
             node.persisted(durable);
         }
         Ok(())
@@ -353,7 +354,7 @@ impl Server {
             let mut writes = std::mem::take(&mut node.replica.writes);
             if mutation == Mutation::SendsBeforeWriting {
                 let durable =
-                    Write::write_all(std::mem::take(&mut writes), &mut DeferringLog(&mut node.deferred_writes));
+                    WalWrite::write_all(std::mem::take(&mut writes), &mut DeferringLog(&mut node.deferred_writes));
                 node.persisted(durable.expect("a promise is always given").expect("there were writes"));
                 output.messages.append(&mut node.output.messages);
             }
@@ -382,7 +383,7 @@ impl Node {
                 self.members_at = index;
                 self.state.cluster.apply_removal(index, raft);
             }
-            if let Content::Command(command) = &entry.content {
+            if let EntryContent::Command(command) = &entry.content {
                 if cluster::apply(&mut self.state.cluster, entry.position, command) {
                     self.members_at = index;
                     let servers = self.state.cluster.servers();

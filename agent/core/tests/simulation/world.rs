@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::driver::{Checkpoint, Content, DriverStatus, Membership, MembershipChange, Role};
+use blixard_core::driver::{Checkpoint, DriverStatus, EntryContent, Membership, MembershipChange, RaftRole};
 use blixard_core::state;
 use blixard_model::command::Command;
 use blixard_model::types::{NodeId, RaftId};
@@ -257,7 +257,7 @@ impl World {
     /// Returns the running leader with the highest term.
     pub fn leader(&self) -> Option<RaftId> {
         let running = self.servers.values().filter(|server| server.is_up());
-        let leaders = running.filter(|server| server.status().soft.role == Role::Leader);
+        let leaders = running.filter(|server| server.status().soft.role == RaftRole::Leader);
         leaders.max_by_key(|server| server.status().term).map(|server| server.id)
     }
 
@@ -301,7 +301,11 @@ impl World {
         self.with(id, |server| cluster::propose(server, command))
     }
 
-    pub fn change(&mut self, id: RaftId, change: MembershipChange) -> Result<(), blixard_core::driver::ProposeError> {
+    pub fn change(
+        &mut self,
+        id: RaftId,
+        change: MembershipChange,
+    ) -> Result<(), blixard_core::driver::RefusedProposal> {
         self.with(id, |server| server.driver().propose_membership(change, Vec::new()).map(drop))
     }
 
@@ -391,7 +395,7 @@ impl World {
             self.trace.push(format!("{id} applies {} to {}", first.position.index, last.position.index));
         }
         for entry in &output.committed {
-            if let Content::Membership { change, .. } = &entry.content {
+            if let EntryContent::Membership { change, .. } = &entry.content {
                 self.trace.push(format!("{id} applies {}: {change}", entry.position.index));
             }
         }

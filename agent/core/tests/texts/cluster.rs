@@ -3,8 +3,8 @@
 use std::fmt::Debug;
 use std::str::FromStr;
 
-use blixard_core::state::{EpochOrigin, InitialNode, RowChange, State, Table};
-use blixard_model::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo, Request};
+use blixard_core::state::{EpochOrigin, InitialNode, RowChange, State, StateTable};
+use blixard_model::command::{Command, LogEntry, ManifestOrigin, NewNode, NodeInfo, RequestIdentity};
 use blixard_model::manifest::VmSpec;
 use blixard_model::refusal::RefusalReason;
 use blixard_model::types::{
@@ -69,10 +69,10 @@ impl Cluster {
         self.refusal_of_entry(case, self.entry(command));
     }
 
-    pub fn refusal_of_entry(&mut self, case: &str, entry: Entry) {
-        let request = Some(Request::new(ClientId(1), 1, 1, u64::MAX));
+    pub fn refusal_of_entry(&mut self, case: &str, entry: LogEntry) {
+        let request = Some(RequestIdentity::new(ClientId(1), 1, 1, u64::MAX));
         let mut state = self.state.clone();
-        let reply = state.apply(self.index + 1, TERM, &Entry { request, ..entry }).answer.reply;
+        let reply = state.apply(self.index + 1, TERM, &LogEntry { request, ..entry }).answer.reply;
         match reply.refusal() {
             Some(RefusalReason::Text(text)) => self.record(case, text, &[state.sessions_row()]),
             Some(RefusalReason::Typed(refusal)) => self.record_value(case, refusal, &[state.sessions_row()]),
@@ -101,12 +101,12 @@ impl Cluster {
         self.texts.push((case.to_owned(), text.to_owned()));
     }
 
-    pub fn entry(&self, command: Command) -> Entry {
+    pub fn entry(&self, command: Command) -> LogEntry {
         fixture::entry(command, TERM, self.now)
     }
 
     /// Copies the last row of a table under each of these keys: a faster way to a limit than one entry per row.
-    pub fn fill(&mut self, table: Table, keys: impl Iterator<Item = Vec<u8>>) {
+    pub fn fill(&mut self, table: StateTable, keys: impl Iterator<Item = Vec<u8>>) {
         let mut rows = self.state.all_rows();
         let model = rows.iter().rfind(|row| row.table == table).expect("the table has a row").clone();
         rows.extend(keys.map(|key| RowChange { key, ..model.clone() }));

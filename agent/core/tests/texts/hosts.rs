@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::state::{State, Table};
-use blixard_model::command::{Command, Entry, NewNode, ResealedKey, User, VolumeDirectory};
+use blixard_core::state::{State, StateTable};
+use blixard_model::command::{Command, LogEntry, NewNode, ResealedKey, User, VolumeDirectory};
 use blixard_model::types::{
     Availability, ClusterEpoch, Hash, Level, NodeEpoch, NodeId, NodeRole, Nonce, PublicKey, Term, Timestamp, TokenId,
     UserRole,
@@ -18,8 +18,8 @@ const HOUR_MS: u64 = 3_600_000;
 
 pub fn entries(cluster: &mut Cluster) {
     let decision = cluster.entry(Command::CheckState);
-    cluster.refusal_of_entry("decision of another term", Entry { decided_in: Some(Term(7)), ..decision.clone() });
-    cluster.refusal_of_entry("decision without a term", Entry { decided_in: None, ..decision });
+    cluster.refusal_of_entry("decision of another term", LogEntry { decided_in: Some(Term(7)), ..decision.clone() });
+    cluster.refusal_of_entry("decision without a term", LogEntry { decided_in: None, ..decision });
     cluster.refusal("found twice", cluster.bootstrap_command());
     cluster.refusal("lower the level", Command::RaiseLevel { level: Level(2) });
     cluster.refusal("late state hash", Command::StateHash { node: ALPHA, at: 5, hash: Hash::of(b"state") });
@@ -48,7 +48,7 @@ pub fn joining(cluster: &mut Cluster) {
     cluster.apply(Command::Admit(NewNode { role: NodeRole::Worker, ..cluster.host("epsilon") }));
     cluster.refusal("promote a server", Command::AddServer { node: BETA });
     cluster.refusal("promote a worker", Command::AddServer { node: NodeId(4) });
-    cluster.fill(Table::Nodes, (5..=10_000_u64).map(|id| id.to_be_bytes().to_vec()));
+    cluster.fill(StateTable::Nodes, (5..=10_000_u64).map(|id| id.to_be_bytes().to_vec()));
     cluster.refusal("join a full cluster", Command::Admit(cluster.host("zeta")));
 
     // The text names the cluster's level, and must not name the agent's.
@@ -181,6 +181,6 @@ pub fn users(cluster: &mut Cluster) {
     cluster.apply(add("ada", b"one"));
     cluster.refusal("user added twice", add("ada", b"two"));
     cluster.refusal("user with the same secrets", add("bob", b"one"));
-    cluster.fill(Table::Users, (1..1000).map(|number| format!("user{number}").into_bytes()));
+    cluster.fill(StateTable::Users, (1..1000).map(|number| format!("user{number}").into_bytes()));
     cluster.refusal("user limit", add("bob", b"two"));
 }

@@ -1,6 +1,6 @@
 //! Refusals about tasks, and the reasons for which `apply` ends a task.
 
-use blixard_core::state::Table;
+use blixard_core::state::StateTable;
 use blixard_model::command::{Command, ScheduledRun, TaskOptions, TaskPhase, TaskReport, TaskSpec};
 use blixard_model::format;
 use blixard_model::types::{Exit, Level, NodeId, Resources, TaskId, Timestamp};
@@ -101,11 +101,11 @@ pub fn ends(cluster: &mut Cluster) {
 pub fn limits(cluster: &mut Cluster) {
     let ids = |last: u64| (2..=last).map(|id| id.to_be_bytes().to_vec());
     cluster.apply(Command::RunTask(command(&"x".repeat(65_536))));
-    cluster.fill(Table::Tasks, ids(1024));
+    cluster.fill(StateTable::Tasks, ids(1024));
     cluster.refusal("task limit", Command::RunTask(command("true")));
 
     cluster.state = Cluster::new(Level(3)).state;
     cluster.apply(Command::RunTask(command("true")));
-    cluster.fill(Table::Tasks, ids(1000));
+    cluster.fill(StateTable::Tasks, ids(1000));
     cluster.refusal("task limit before level 4", Command::RunTask(command("true")));
 }

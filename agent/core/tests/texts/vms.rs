@@ -1,6 +1,6 @@
 //! Refusals about VMs and their instances, the reasons of rollouts, and values that rows store as text.
 
-use blixard_core::state::Table;
+use blixard_core::state::StateTable;
 use blixard_model::command::{Command, InstancePhase, Presence, RolloutStep, SavedFiles};
 use blixard_model::types::{Availability, Exit, Generation, Level, NodeEpoch, NodeId, Timestamp};
 use serde_json::json;
@@ -18,7 +18,7 @@ pub fn ownership(cluster: &mut Cluster) {
     cluster.refusal("VM with a taken runner", put("other", json!({ "runners": [runner("web")] })));
     cluster.refusal("manifest with a taken name", offer(json!({ "vms": { "web": vm("other", json!({})) } })));
     cluster.refusal("manifest with a taken runner", offer(json!({ "vms": { "other": vm("web", json!({})) } })));
-    cluster.fill(Table::Vms, (2..200_000).map(|number| format!("vm{number}").into_bytes()));
+    cluster.fill(StateTable::Vms, (2..200_000).map(|number| format!("vm{number}").into_bytes()));
     cluster.refusal("VM limit", put("other", json!({})));
 }
 

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_cluster::pki::{Clock, NodeIdentity};
+use blixard_cluster::pki::{CertificateClock, NodeIdentity};
 use blixard_cluster::transport::Transport;
 use blixard_model::types::Hash;
 use blixard_sys::durable;
 
 use super::inbound::InboundHandler;
-use crate::api::Service;
+use crate::api::ApiService;
 
 /// File name of the DER certificate, stored next to the node's certificate.
 const FILE: &str = "api-certificate";
@@ -22,8 +22,8 @@ const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::fro
 
 pub struct ApiCertificate {
     pub dir: PathBuf,
-    pub clock: Clock,
-    pub api: Service,
+    pub clock: CertificateClock,
+    pub api: ApiService,
     pub inbound: Arc<InboundHandler>,
     pub transport: Arc<Transport>,
 }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_cluster::pki::{Clock, IdentityError, Issued, NodeIdentity};
+use blixard_cluster::pki::{CertificateClock, IdentityError, Issued, NodeIdentity};
 use blixard_cluster::server::Handle;
 use blixard_cluster::transport::Transport;
 use blixard_model::command::Command;
@@ -49,7 +49,7 @@ pub struct Renewer {
     pub dir: PathBuf,
     /// The file from which the relay reads the identity for each new connection.
     pub relay_file: PathBuf,
-    pub clock: Clock,
+    pub clock: CertificateClock,
     pub handle: Handle,
     pub inbound: Arc<InboundHandler>,
     pub transport: Arc<Transport>,

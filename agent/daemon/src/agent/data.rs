@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use blixard_cluster::store::{FsStoreDir, Loaded, Store, StoreError};
+use blixard_cluster::store::{FsStoreDir, Loaded, StateStore, StoreError};
 use blixard_cluster::wal::{self, Replay, Wal};
 use blixard_core::driver::{Membership, Recovered};
 use blixard_core::state::{State, StateLoader};
@@ -21,15 +21,15 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A host's on-disk data at startup.
 pub struct Data {
     pub dir: PathBuf,
-    pub store: Store,
+    pub store: StateStore,
     /// The encoded enrollment from the store.
     pub enrollment: Option<Vec<u8>>,
     /// `None` on a host that is not a server.
-    pub replica: Option<Replica>,
+    pub replica: Option<ServerData>,
 }
 
 /// A server's WAL and state. Empty on a host that has not joined yet.
-pub struct Replica {
+pub struct ServerData {
     pub wal: Wal,
     pub recovered: Recovered,
     pub state: State,
@@ -41,7 +41,8 @@ impl Data {
     pub fn open(dir: PathBuf) -> Result<Self, AgentError> {
         let path = dir.join(STORE);
         let log = dir.join(WAL);
-        let remove_unfinished = || Store::remove_unfinished(&FsStoreDir::new(&path)).map_err(AgentError::OpenStore);
+        let remove_unfinished =
+            || StateStore::remove_unfinished(&FsStoreDir::new(&path)).map_err(AgentError::OpenStore);
 
         // Lock before touching anything, because another agent may have the files open. A worker has only a store,
         // which has its own lock.
@@ -52,12 +53,12 @@ impl Data {
             remove_unfinished()?;
         }
 
-        let store = Store::open(&path).map_err(AgentError::OpenStore)?;
+        let store = StateStore::open(&path).map_err(AgentError::OpenStore)?;
         if locked.is_none() {
             remove_unfinished()?;
         }
 
-        let record = store.as_ref().map(Store::identity).transpose().map_err(AgentError::OpenStore)?.flatten();
+        let record = store.as_ref().map(StateStore::identity).transpose().map_err(AgentError::OpenStore)?.flatten();
         let is_server =
             record.as_deref().and_then(Enrollment::decode_unchecked).is_none_or(|enrollment| enrollment.raft.is_some());
         match store {
@@ -72,7 +73,7 @@ impl Data {
     /// Opens the data of a worker, removing everything but the enrollment if the host used to be a server.
     fn without_replica(
         dir: PathBuf,
-        mut store: Store,
+        mut store: StateStore,
         record: Option<Vec<u8>>,
         log: Option<wal::WalDir>,
     ) -> Result<Self, AgentError> {
@@ -88,7 +89,12 @@ impl Data {
     }
 
     /// Opens the data of a server, or of a host that has not joined yet. Creates the store at `path` if there is none.
-    fn with_replica(dir: PathBuf, path: &Path, store: Option<Store>, locked: wal::WalDir) -> Result<Self, AgentError> {
+    fn with_replica(
+        dir: PathBuf,
+        path: &Path,
+        store: Option<StateStore>,
+        locked: wal::WalDir,
+    ) -> Result<Self, AgentError> {
         // Opening the WAL and loading the store are both slow with large data, so they run in parallel.
         let (opened, stored) = std::thread::scope(|scope| {
             let opened = scope.spawn(|| Wal::open_on(locked, wal::SEGMENT_BYTES));
@@ -100,7 +106,7 @@ impl Data {
             Some(stored) => stored,
             // A new store would make this a new host, which could bootstrap a cluster on the old host's WAL.
             None if replay != Replay::default() => return Err(AgentError::StoreMissing { path: path.to_owned() }),
-            None => Store::create(path).and_then(load).map_err(AgentError::OpenStore)?,
+            None => StateStore::create(path).and_then(load).map_err(AgentError::OpenStore)?,
         };
 
         let Loaded { rows, checkpoint, installed, identity } = loaded;
@@ -122,7 +128,7 @@ impl Data {
             membership,
             applied: checkpoint.position.index,
         };
-        Ok(Self { dir, store, enrollment: identity, replica: Some(Replica { wal: log, recovered, state }) })
+        Ok(Self { dir, store, enrollment: identity, replica: Some(ServerData { wal: log, recovered, state }) })
     }
 
     /// Removes the WAL of a joining host, which is not a server until the cluster promotes it.
@@ -142,7 +148,7 @@ impl Data {
         let since = Instant::now();
         // A thread that reads a snapshot for a follower may briefly outlive the event loop.
         let store = loop {
-            match Store::open(&path) {
+            match StateStore::open(&path) {
                 Err(StoreError::Locked { .. }) if since.elapsed() < LOCK_TIMEOUT => {
                     tokio::time::sleep(LOCK_POLL_INTERVAL).await;
                 }
@@ -156,7 +162,7 @@ impl Data {
 }
 
 /// Reads all rows of a store, and returns the store with its contents.
-fn load(store: Store) -> Result<(Store, Loaded<StateLoader>), StoreError> {
+fn load(store: StateStore) -> Result<(StateStore, Loaded<StateLoader>), StoreError> {
     let loaded = store.load()?;
     Ok((store, loaded))
 }

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tonic::service::Routes;
 
 use super::{AgentError, Control, notify, wait_for_stop, watchdog};
-use crate::api::{self, ApiError, Stage};
+use crate::api::{self, AgentStage, ApiError};
 use crate::config::Config;
 use crate::notifications::agent_failure;
 
@@ -37,7 +37,7 @@ pub async fn run(config: &Config, error: &AgentError, control: &mut mpsc::Receiv
     let reason = blixard_sys::error_chain(error);
     notify(&[NotifyState::Status(&reason)]);
     let _fed = watchdog::start(&tokio::runtime::Handle::current());
-    let (stage, stages) = watch::channel(Stage::Failed(reason.clone()));
+    let (stage, stages) = watch::channel(AgentStage::Failed(reason.clone()));
 
     let notifying = async {
         // A removal is not a failure to report, because an operator has requested it.
@@ -70,20 +70,20 @@ pub async fn run(config: &Config, error: &AgentError, control: &mut mpsc::Receiv
 }
 
 /// Serves an API that has no node behind it, and so responds only with the failure in `stages`.
-async fn serve_api(run_dir: &Path, stages: watch::Receiver<Stage>) -> Result<(), ApiError> {
+async fn serve_api(run_dir: &Path, stages: watch::Receiver<AgentStage>) -> Result<(), ApiError> {
     let socket = api::listen(&run_dir.join("api.sock"))?;
-    let routes = Routes::new(api::ApiRouter::new(api::Service::new(stages, None)));
+    let routes = Routes::new(api::ApiRouter::new(api::ApiService::new(stages, None)));
     api::serve(socket, routes, std::future::pending()).await
 }
 
 /// Keeps the list of paused guests in the failure that the API reports up to date. Never returns.
-async fn report_paused_guests(run_dir: &Path, reason: &str, stage: &watch::Sender<Stage>) {
+async fn report_paused_guests(run_dir: &Path, reason: &str, stage: &watch::Sender<AgentStage>) {
     let run_dir = RunDir::new(run_dir);
     let mut samples = tokio::time::interval(GUEST_POLL_INTERVAL);
     loop {
         samples.tick().await;
         let paused: Vec<_> = guest_monitor::waiting(&run_dir).keys().map(ToString::to_string).collect();
-        stage.send_replace(Stage::Failed(with_paused_guests(reason, &paused)));
+        stage.send_replace(AgentStage::Failed(with_paused_guests(reason, &paused)));
     }
 }
 

@@ -2,16 +2,16 @@
 
 use std::sync::{Arc, OnceLock};
 
-use blixard_cluster::pki::{Authority, Clock, ClusterSecret, Issued, Secrets};
+use blixard_cluster::pki::{Authority, CertificateClock, ClusterSecret, Issued, Secrets};
 use blixard_cluster::server::{Handle, directory_of, now};
 use blixard_cluster::transport::{
-    Admission, ApiRequest, ApiResponse, AssignmentStream, Beat, Candidate, Credential, Denials, ForwardError,
-    Heartbeat, Inbound, LeaseError, Member, MemberDirectory, PeerEvent, PeerRefusal, SnapshotRows,
+    ApiRequest, ApiResponse, AssignmentStream, Beat, Candidate, Denials, ForwardError, Heartbeat, Inbound, LeaseError,
+    Member, MemberAdmission, MemberDirectory, PeerEvent, PeerRefusal, PresentedCredential, SnapshotRows,
 };
-use blixard_core::driver::{Message, Position};
-use blixard_core::state::Cluster;
+use blixard_core::driver::{LogPosition, Message};
+use blixard_core::state::ClusterRecord;
 use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
-use blixard_model::command::{Command, Entry, NewNode, Reply};
+use blixard_model::command::{Command, LogEntry, NewNode, Reply};
 use blixard_model::format;
 use blixard_model::limits::BACKGROUND_APPLY_BYTES;
 use blixard_model::types::{ClusterEpoch, ClusterId, Hash, NodeId, NodeName, SecretId};
@@ -23,18 +23,23 @@ use crate::api;
 /// Dispatches inbound transport requests to the local node, once it has started.
 pub struct InboundHandler {
     secrets: Option<Secrets>,
-    clock: Clock,
+    clock: CertificateClock,
     /// The cluster id from the stored enrollment, so that peers do not see a starting member as uninitialised.
     stored_cluster: Option<ClusterId>,
     node: OnceLock<(Handle, ClusterId)>,
     /// This host's API, which is served on `runtime` and not on the consensus thread.
-    api: api::Service,
+    api: api::ApiService,
     runtime: tokio::runtime::Handle,
 }
 
 impl InboundHandler {
     /// Must be called within a tokio runtime.
-    pub fn new(secrets: Option<Secrets>, clock: Clock, stored_cluster: Option<ClusterId>, api: api::Service) -> Self {
+    pub fn new(
+        secrets: Option<Secrets>,
+        clock: CertificateClock,
+        stored_cluster: Option<ClusterId>,
+        api: api::ApiService,
+    ) -> Self {
         Self { secrets, clock, stored_cluster, node: OnceLock::new(), api, runtime: tokio::runtime::Handle::current() }
     }
 
@@ -49,7 +54,7 @@ impl InboundHandler {
     }
 
     /// Rejects a host that authenticated with a secret that has since been rotated out.
-    fn check_secret(&self, cluster: &Cluster, proved: SecretId) -> Result<(), String> {
+    fn check_secret(&self, cluster: &ClusterRecord, proved: SecretId) -> Result<(), String> {
         let next = self.secrets.as_ref().and_then(Secrets::next).map(ClusterSecret::id);
         if next.is_some() && cluster.secret() == next && next != Some(proved) {
             return Err(
@@ -83,7 +88,7 @@ impl InboundHandler {
     }
 
     /// Admits a joining host to the cluster, and issues its certificate.
-    async fn issue(&self, candidate: Candidate) -> Result<Admission, String> {
+    async fn issue(&self, candidate: Candidate) -> Result<MemberAdmission, String> {
         let (handle, _) = self.node.get().ok_or("this host is starting; try again")?;
         let Candidate { name, address, request, supported_level, role, previous_epoch, credential } = candidate;
 
@@ -91,11 +96,11 @@ impl InboundHandler {
         let cluster = handle.read(|state, _| state.cluster().cloned()).map_err(|error| error_chain(&error))?;
         let cluster = cluster.ok_or("the cluster is being bootstrapped; try again")?;
         self.unseal(&cluster.sealed_ca_key)?;
-        if let Credential::Secret(proved) = credential {
+        if let PresentedCredential::Secret(proved) = credential {
             self.check_secret(&cluster, proved)?;
         }
         let key = Authority::key_of(&request).map_err(|error| error_chain(&error))?;
-        if !matches!(credential, Credential::Secret(_)) {
+        if !matches!(credential, PresentedCredential::Secret(_)) {
             check_token_or_key(handle, &name, &credential).await?;
         }
 
@@ -115,7 +120,13 @@ impl InboundHandler {
     }
 
     /// Returns the admission of a new member, with a certificate for the key in `request`.
-    fn certify(&self, handle: &Handle, node: NodeId, member: Member, request: &[u8]) -> Result<Admission, String> {
+    fn certify(
+        &self,
+        handle: &Handle,
+        node: NodeId,
+        member: Member,
+        request: &[u8],
+    ) -> Result<MemberAdmission, String> {
         // Read after admission: a CA rotation waits for every node admitted before its last step.
         let read = handle.read(|state, _| (state.cluster().cloned(), directory_of(state)));
         let (cluster, directory) = read.map_err(|error| error_chain(&error))?;
@@ -129,20 +140,20 @@ impl InboundHandler {
         let raft = member.raft;
         let mut members = directory.servers_and(node);
         members.insert(node, member);
-        Ok(Admission { cluster: cluster.id, epoch: cluster.epoch, issued, node, raft, members })
+        Ok(MemberAdmission { cluster: cluster.id, epoch: cluster.epoch, issued, node, raft, members })
     }
 }
 
 /// Rejects an unknown token or key before it is proposed, so that guessed ones cost the cluster nothing.
 ///
 /// A worker accepts any, because it has neither the tokens nor the manifest.
-async fn check_token_or_key(handle: &Handle, name: &NodeName, credential: &Credential) -> Result<(), String> {
+async fn check_token_or_key(handle: &Handle, name: &NodeName, credential: &PresentedCredential) -> Result<(), String> {
     handle.barrier().await.map_err(|error| error_chain(&error))?;
     let read = handle.read(|state, raft_status| match (raft_status.raft, credential) {
-        (Some(_), Credential::Token { id, secret, expires }) => {
+        (Some(_), PresentedCredential::Token { id, secret, expires }) => {
             state.find_token(*id, secret, *expires, now()).map(|_| ())
         }
-        (Some(_), Credential::Key(key)) => state.check_key(name, key),
+        (Some(_), PresentedCredential::Key(key)) => state.check_key(name, key),
         _ => Ok(()),
     });
     let checked = read.map_err(|error| error_chain(&error))?;
@@ -150,12 +161,12 @@ async fn check_token_or_key(handle: &Handle, name: &NodeName, credential: &Crede
 }
 
 /// Returns the command that admits `host`. `was_in` is the epoch in which the host was a member before, if it was.
-fn admission_command(host: NewNode, credential: &Credential, was_in: Option<ClusterEpoch>) -> Command {
+fn admission_command(host: NewNode, credential: &PresentedCredential, was_in: Option<ClusterEpoch>) -> Command {
     match (*credential, was_in) {
-        (Credential::Secret(_), None) => Command::Admit(host),
-        (Credential::Secret(_), Some(was_in)) => Command::Rejoin { host, was_in },
-        (Credential::Key(key), _) => Command::AdmitDeclared { key, host, was_in },
-        (Credential::Token { id, secret, expires }, _) => {
+        (PresentedCredential::Secret(_), None) => Command::Admit(host),
+        (PresentedCredential::Secret(_), Some(was_in)) => Command::Rejoin { host, was_in },
+        (PresentedCredential::Key(key), _) => Command::AdmitDeclared { key, host, was_in },
+        (PresentedCredential::Token { id, secret, expires }, _) => {
             Command::RedeemToken { token: id, secret, expires, host, was_in }
         }
     }
@@ -237,11 +248,11 @@ impl Inbound for InboundHandler {
         proposed.await.unwrap_or(Err(ForwardError::OutcomeUnknown { to }))
     }
 
-    async fn snapshot(&self, from: NodeId, at: Position) -> Option<Arc<dyn SnapshotRows>> {
+    async fn snapshot(&self, from: NodeId, at: LogPosition) -> Option<Arc<dyn SnapshotRows>> {
         self.node.get()?.0.snapshot(from, at).await
     }
 
-    async fn admit(&self, candidate: Candidate) -> Result<Admission, PeerRefusal> {
+    async fn admit(&self, candidate: Candidate) -> Result<MemberAdmission, PeerRefusal> {
         self.issue(candidate).await.map_err(PeerRefusal)
     }
 
@@ -253,7 +264,7 @@ impl Inbound for InboundHandler {
 /// Validates and proposes an entry that node `from` has forwarded.
 async fn propose(handle: &Handle, from: NodeId, entry: &[u8], deadline: Instant) -> Result<Vec<u8>, ForwardError> {
     let refused = |reason: String| ForwardError::Refused { to: handle.node(), reason };
-    let entry = Entry::decode(entry).map_err(|error| refused(error.to_string()))?;
+    let entry = LogEntry::decode(entry).map_err(|error| refused(error.to_string()))?;
     if entry.command.is_decision() {
         return Err(refused("a leader's decision cannot be forwarded".to_owned()));
     }

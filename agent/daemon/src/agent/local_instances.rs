@@ -13,13 +13,13 @@ use blixard_host::net::link::calls_netfilter;
 use blixard_host::nix::Archives;
 use blixard_host::run_dir::RunDir;
 use blixard_host::runner::host_paths::UnknownPaths;
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_host::volumes::VolumeDir;
-use blixard_model::fence::{FenceStatus, Stage};
+use blixard_model::fence::{FenceStage, FenceStatus};
 use blixard_model::types::{InstanceId, StorePath};
 use blixard_model::unit::{HostUsage, UnitPhase, Usage, VmUnit};
 use blixard_net::host_firewall;
-use blixard_net::host_firewall::listing::{Families, Ruleset};
+use blixard_net::host_firewall::listing::{Families, HostRuleset};
 use blixard_proto::api as proto;
 use blixard_sys::error_chain;
 
@@ -39,7 +39,7 @@ pub struct LocalInstances<U> {
 }
 
 #[tonic::async_trait]
-impl<U: Units> Instances for LocalInstances<U> {
+impl<U: HostUnits> Instances for LocalInstances<U> {
     async fn measure(&self, vm: VmUnit) -> Result<Usage, String> {
         self.units.usage(&vm).await.map_err(|error| error_chain(&error))
     }
@@ -112,7 +112,7 @@ impl<U: Units> Instances for LocalInstances<U> {
         let config = self.config.clone();
         let fence_level = lease::level(&config.node.run_dir).await.map_or(0, |level| level.0);
         let watchdog_timeout_seconds = match lease::status(&config.node.run_dir).await {
-            Ok(FenceStatus { stage: Stage::Armed { terms, .. }, .. }) => terms.device_timeout_seconds(),
+            Ok(FenceStatus { stage: FenceStage::Armed { terms, .. }, .. }) => terms.device_timeout_seconds(),
             _ => u32::MAX,
         };
         let relay = relay_facts::examine(RunDir::new(&config.node.run_dir));
@@ -176,7 +176,7 @@ fn examine(config: &Config, needed: Vec<String>, watchdog_timeout_seconds: u32) 
 
     let mut taps = host_firewall::antispoof_taps(&run_dir);
     let listing = host_firewall::ruleset(&run_dir);
-    let rules = Ruleset::parse(listing.as_deref().unwrap_or_default());
+    let rules = HostRuleset::parse(listing.as_deref().unwrap_or_default());
     taps.retain(|tap| !rules.has_antispoof_rules(tap));
     let network = proto::HostNetwork {
         ruleset_fault: listing.as_ref().err().map_or_default(|error| format!("blixard-taps.service: {error}")),
@@ -206,7 +206,7 @@ fn examine(config: &Config, needed: Vec<String>, watchdog_timeout_seconds: u32) 
 }
 
 /// Examines this host's default bridge, even if it is missing, and then the other `needed` bridges that exist.
-fn examine_bridges(config: &Config, mut needed: Vec<String>, rules: &Ruleset<'_>) -> Vec<proto::Bridge> {
+fn examine_bridges(config: &Config, mut needed: Vec<String>, rules: &HostRuleset<'_>) -> Vec<proto::Bridge> {
     let mut bridges = Vec::new();
     if let Some(default) = &config.vms.bridge {
         needed.retain(|name| name != default);
@@ -219,7 +219,7 @@ fn examine_bridges(config: &Config, mut needed: Vec<String>, rules: &Ruleset<'_>
 }
 
 /// Examines one bridge, and the host's firewall rules that affect it.
-fn examine_bridge(name: String, rules: &Ruleset<'_>) -> proto::Bridge {
+fn examine_bridge(name: String, rules: &HostRuleset<'_>) -> proto::Bridge {
     let classes = Path::new(devices::CLASSES);
     let sysctls = Path::new(devices::SYSCTLS);
 

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tonic::{Code, Status};
 
-use crate::api::{ApiRouter, Service};
+use crate::api::{ApiRouter, ApiService};
 use crate::reconciler::cleanup::HasDeparted;
 
 pub struct PeerStore {
@@ -21,7 +21,7 @@ pub struct PeerStore {
 
 impl PeerStore {
     /// Creates a client for all hosts except `own`.
-    pub fn new(own: &NodeName, api: &Service) -> Self {
+    pub fn new(own: &NodeName, api: &ApiService) -> Self {
         let api = api.client();
         Self { own: own.to_string(), api }
     }
@@ -69,7 +69,7 @@ impl nix::StorePeers for PeerStore {
 }
 
 /// Looks instances up through the API, because a worker's state has only the instances that are placed on it.
-pub fn has_departed(own: &NodeName, api: &Service) -> HasDeparted {
+pub fn has_departed(own: &NodeName, api: &ApiService) -> HasDeparted {
     let PeerStore { own, api } = PeerStore::new(own, api);
     Arc::new(move |id: &InstanceId| {
         let own = own.clone();

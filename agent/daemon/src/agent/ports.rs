@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::LazyConfigAcceptor;
 
-use crate::api::Service;
+use crate::api::ApiService;
 use crate::config::Config;
 use crate::{http_listener, metrics};
 
@@ -30,14 +30,14 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 struct PortServer {
-    api: Service,
+    api: ApiService,
     host: NodeName,
     /// The TLS configuration from the last successful load of the configured certificate.
     configured_tls: watch::Sender<Option<Arc<ServerConfig>>>,
 }
 
 /// Serves the ports until the returned tasks are stopped.
-pub fn open(config: &Config, api: &Service, for_users: &Router) -> JoinSet<()> {
+pub fn open(config: &Config, api: &ApiService, for_users: &Router) -> JoinSet<()> {
     let ports = PortServer { api: api.clone(), host: config.name().clone(), configured_tls: watch::Sender::default() };
     let mut tasks = JoinSet::new();
 

@@ -14,18 +14,18 @@ use std::path::{Path, PathBuf};
 
 use blixard_cluster::pki::{self, Authority, AuthorityError, IdentityError, NodeKey, SecretError, Secrets};
 use blixard_cluster::server::{NodeError, directory_of, now};
-use blixard_cluster::store::{BackupError, BackupHeader, Store, StoreError, open_files, read_backup};
+use blixard_cluster::store::{BackupFileError, BackupHeader, StateStore, StoreError, open_files, read_backup};
 use blixard_cluster::wal::{Wal, WalError};
-use blixard_core::driver::{LogStore as _, Position, Recovered};
-use blixard_core::state::{BeginEpochError, EpochOrigin, InitialNode, RowError, State, StateLoader, Table};
+use blixard_core::driver::{LogPosition, LogStore as _, Recovered};
+use blixard_core::state::{BeginEpochError, EpochOrigin, InitialNode, RowError, State, StateLoader, StateTable};
 use blixard_host::volumes::{VolumeDir, VolumesError};
-use blixard_model::command::{Entry, NewNode};
+use blixard_model::command::{LogEntry, NewNode};
 use blixard_model::format::Unreadable;
 use blixard_model::types::{ClusterEpoch, ClusterId, Level, NodeId, NodeName, NodeRole, RaftId, Term};
 use blixard_sys::{durable, ignore_missing};
 use rustix::fs::{CWD, RenameFlags};
 
-use super::data::{self, Data, Replica};
+use super::data::{self, Data, ServerData};
 use super::{AgentError, make_dir, secrets};
 use crate::config::Config;
 use crate::enrollment::{Enrollment, EnrollmentError};
@@ -67,7 +67,7 @@ pub enum RecoveryError {
     )]
     Worker,
     #[error("cannot use the backup {path}")]
-    Backup { path: PathBuf, source: BackupError },
+    Backup { path: PathBuf, source: BackupFileError },
     #[error(transparent)]
     SavedFiles(SecretError),
     #[error("cannot load the state from the backup {path}")]
@@ -102,7 +102,7 @@ pub struct Survivor {
     config: Config,
     dir: PathBuf,
     /// Held open so that no agent can lock them.
-    _files: (Wal, Store),
+    _files: (Wal, StateStore),
     recovered: Recovered,
     enrollment: Enrollment,
     raft: RaftId,
@@ -119,9 +119,9 @@ pub fn load_survivor(config: Config, understands: Level) -> Result<Survivor, Rec
     let secrets = read_secrets(&config)?;
     let (Data { dir, store, replica, .. }, enrollment) = open(&config)?;
     let (replica, raft) = replica.zip(enrollment.raft).ok_or(RecoveryError::NotAServer)?;
-    let Replica { wal: log, recovered, mut state } = replica;
-    for (Position { index, term }, command) in recovered.unapplied() {
-        let entry = Entry::decode(command).map_err(|source| RecoveryError::Decode { index, source })?;
+    let ServerData { wal: log, recovered, mut state } = replica;
+    for (LogPosition { index, term }, command) in recovered.unapplied() {
+        let entry = LogEntry::decode(command).map_err(|source| RecoveryError::Decode { index, source })?;
         state.apply(index, Term(term), &entry);
     }
     if let Some(level) = state.level().filter(|level| *level > understands) {
@@ -217,8 +217,8 @@ fn read_state(file: &Path, understands: Level, secrets: &Secrets) -> Result<(Bac
     let mut loader = StateLoader::default();
     let mut level = Level::default();
     let mut files = Vec::new();
-    let take = |(table, key, value): (Table, &[u8], &[u8])| match table {
-        Table::Files => files.push((key.to_vec(), value.to_vec())),
+    let take = |(table, key, value): (StateTable, &[u8], &[u8])| match table {
+        StateTable::Files => files.push((key.to_vec(), value.to_vec())),
         _ => loader.extend([(table, key, value)]),
     };
     let read = read_backup(open_backup(file)?, |head| level = head.level, take);
@@ -231,7 +231,7 @@ fn read_state(file: &Path, understands: Level, secrets: &Secrets) -> Result<(Bac
 
     for (key, value) in files {
         if let Some(value) = open_files(level, &value, secrets).map_err(RecoveryError::SavedFiles)? {
-            loader.extend([(Table::Files, &key[..], &value[..])]);
+            loader.extend([(StateTable::Files, &key[..], &value[..])]);
         }
     }
     let state = loader.finish().map_err(|source| RecoveryError::Rows { path: file.to_owned(), source })?;
@@ -252,15 +252,16 @@ pub struct BackupSummary {
 /// Fails if the backup is unreadable or incomplete.
 pub fn verify(file: &Path) -> Result<BackupSummary, RecoveryError> {
     let mut lacks_saved_files = false;
-    let take =
-        |(table, _, value): (Table, &[u8], &[u8])| lacks_saved_files |= table == Table::Files && value.is_empty();
+    let take = |(table, _, value): (StateTable, &[u8], &[u8])| {
+        lacks_saved_files |= table == StateTable::Files && value.is_empty();
+    };
     let read = read_backup(open_backup(file)?, |_| (), take);
     let head = read.map_err(|source| RecoveryError::Backup { path: file.to_owned(), source })?;
     Ok(BackupSummary { head, lacks_saved_files })
 }
 
 fn open_backup(file: &Path) -> Result<io::BufReader<File>, RecoveryError> {
-    let failed = |source| RecoveryError::Backup { path: file.to_owned(), source: BackupError::Read(source) };
+    let failed = |source| RecoveryError::Backup { path: file.to_owned(), source: BackupFileError::Read(source) };
     Ok(io::BufReader::new(File::open(file).map_err(failed)?))
 }
 
@@ -333,7 +334,7 @@ struct EpochData<'a> {
 }
 
 impl EpochData<'_> {
-    fn write(&self, config: &Config, log: &mut Wal, store: &mut Store) -> Result<(), RecoveryError> {
+    fn write(&self, config: &Config, log: &mut Wal, store: &mut StateStore) -> Result<(), RecoveryError> {
         let Self { state, enrollment, recovered } = self;
         log.restart(recovered.base, &recovered.hard_state).map_err(RecoveryError::WriteWal)?;
         enrollment.persist(config, store).map_err(RecoveryError::Enrollment)?;
@@ -406,7 +407,7 @@ fn replace_data(
     config: &Config,
     dir: &Path,
     kept: &Path,
-    fill: impl FnOnce(&mut Wal, &mut Store) -> Result<(), RecoveryError>,
+    fill: impl FnOnce(&mut Wal, &mut StateStore) -> Result<(), RecoveryError>,
 ) -> Result<(), RecoveryError> {
     if kept.exists() {
         return Err(RecoveryError::ArchiveExists { path: kept.to_owned() });
@@ -419,7 +420,7 @@ fn replace_data(
 
     // Both stay locked until the swap is complete, so that no agent opens the data meanwhile.
     let (mut log, _) = Wal::open(&unfinished.join(data::WAL)).map_err(RecoveryError::WriteWal)?;
-    let mut store = Store::create(&unfinished.join(data::STORE)).map_err(RecoveryError::WriteStore)?;
+    let mut store = StateStore::create(&unfinished.join(data::STORE)).map_err(RecoveryError::WriteStore)?;
     fill(&mut log, &mut store)?;
     durable::sync_directory(&unfinished).map_err(failed)?;
 

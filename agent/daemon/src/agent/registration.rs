@@ -13,7 +13,7 @@ use blixard_host::inventory;
 use blixard_host::net::host_addresses;
 use blixard_host::run_dir::RunDir;
 use blixard_host::shared_storage::monitor;
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_host::volumes::VolumeDir;
 use blixard_model::command::{Command, NodeInfo, RunnerInventory};
 use blixard_model::migration::HostCpu;
@@ -47,7 +47,7 @@ const NEEDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const FACTS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the monitors and reports of this host, and a task that registers the host and then reconciles its units.
-pub fn start_reconciler<U: Units, F>(
+pub fn start_reconciler<U: HostUnits, F>(
     host: &HostContext<U, F>,
     handle: &Handle,
     units: Arc<U>,
@@ -118,7 +118,7 @@ fn detect_offer(config: &Config) -> Result<NodeInfo, AgentError> {
 }
 
 /// Registers this host and sets `registered`. Then reconciles its units, and keeps its registration current.
-async fn register_and_reconcile<U: Units>(
+async fn register_and_reconcile<U: HostUnits>(
     mut registrar: Registrar,
     registered: watch::Sender<bool>,
     units: Arc<U>,
@@ -152,7 +152,7 @@ async fn register_and_reconcile<U: Units>(
 /// The parts of a registration that other tasks keep up to date.
 struct Sources {
     unplugged: watch::Receiver<uplinks::Unplugged>,
-    network: watch::Receiver<network::Facts>,
+    network: watch::Receiver<network::RegisteredFacts>,
     held: watch::Receiver<HeldLease>,
     ports: watch::Receiver<PortStatus>,
     readable: watch::Receiver<Readable>,
@@ -175,7 +175,7 @@ struct Monitors {
 
 impl Monitors {
     /// Spawns the tasks. `offered` has this host's allocatable resources, including its huge pages.
-    fn start<U: Units, F>(
+    fn start<U: HostUnits, F>(
         HostContext { config, api, .. }: &HostContext<U, F>,
         handle: &Handle,
         units: &Arc<U>,
@@ -189,7 +189,7 @@ impl Monitors {
         let account = config.vm_account();
         tasks.spawn(file_access::monitor(handle.clone(), config.node.run_dir.clone(), account, readable_sender));
 
-        let outputs = runner_inventory::Outputs {
+        let outputs = runner_inventory::InventoryOutputs {
             inventory: watch::Sender::new(None),
             problems: watch::Sender::new(Vec::new()),
             withheld_mib: watch::Sender::new(withheld_at_start_mib(handle, offered.memory_mib)),
@@ -200,7 +200,7 @@ impl Monitors {
         tasks.spawn(runner_inventory::run(config.clone(), handle.clone(), Arc::clone(units), api.clone(), outputs));
 
         let run_dir = RunDir::new(&config.node.run_dir);
-        let network::Outputs { facts: network, problems: network_problems, routes, directory } =
+        let network::NetworkOutputs { facts: network, problems: network_problems, routes, directory } =
             network::spawn(handle.clone(), config.name().clone(), run_dir, lease.registered.subscribe(), tasks);
 
         let (unplugged_sender, unplugged) = watch::channel(uplinks::Unplugged::new());

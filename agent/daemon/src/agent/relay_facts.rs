@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use blixard_host::relay::OrdersFile;
 use blixard_host::run_dir::{self, RunDir};
-use blixard_model::replication::Order;
+use blixard_model::replication::ReplicationOrder;
 use blixard_proto::api as proto;
 use futures_util::future::join_all;
 use tokio::net::TcpStream;
@@ -18,8 +18,8 @@ pub async fn examine(run_dir: RunDir) -> proto::HostRelay {
     let file = run_dir::read::<OrdersFile>(&run_dir.relay_orders()).ok().flatten();
     let orders = file.map_or_default(|file| file.orders);
     let primaries = orders.values().filter_map(|order| match order {
-        Order::Primary(order) => Some(order.with_successor()),
-        Order::Standby(_) | Order::Install { .. } | Order::Remove { .. } => None,
+        ReplicationOrder::Primary(order) => Some(order.with_successor()),
+        ReplicationOrder::Standby(_) | ReplicationOrder::Install { .. } | ReplicationOrder::Remove { .. } => None,
     });
     let peers = primaries.flatten().filter_map(|order| order.address.as_ref().map(ToString::to_string));
     let probes: Vec<_> = peers.collect::<BTreeSet<_>>().into_iter().map(probe).collect();

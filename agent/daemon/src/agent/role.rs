@@ -13,11 +13,11 @@ use std::sync::Arc;
 
 use blixard_cluster::pki::{self, Secrets};
 use blixard_cluster::server::{self, CommonParts, Handle, LoopExit, LoopExitReceiver, Prefetcher, ServerParts};
-use blixard_cluster::store::Store;
+use blixard_cluster::store::StateStore;
 use blixard_cluster::transport::{self, MemberDirectory, Transport};
-use blixard_core::driver::{Driver, Settings};
+use blixard_core::driver::{Driver, DriverSettings};
 use blixard_host::run_dir::RunDir;
-use blixard_host::systemd::{Units, UnitsError};
+use blixard_host::systemd::{HostUnits, UnitsError};
 use blixard_model::types::{ClientId, Hash, NodeId, RaftId};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
@@ -25,14 +25,14 @@ use tokio::task::JoinSet;
 
 use super::api_certificate::ApiCertificate;
 use super::certificate_renewal::{self, Renewer};
-use super::data::{Data, Replica};
+use super::data::{Data, ServerData};
 use super::inbound::InboundHandler;
 use super::local_instances::LocalInstances;
 use super::peer_store::PeerStore;
 use super::registration::start_reconciler;
 use super::runtime_thread::RuntimeThread;
 use super::{AgentError, AgentOptions, Control, boot, left_out, notify, stop, wait_for_stop};
-use crate::api::{self, Stage};
+use crate::api::{self, AgentStage};
 use crate::config::Config;
 use crate::enrollment::Enrollment;
 use crate::notifications::{Notifier, agent_failure};
@@ -55,9 +55,9 @@ pub struct HostContext<U, F> {
     pub options: AgentOptions,
     /// `None` on a host that joins without the cluster secret.
     pub secrets: Option<Secrets>,
-    pub stage: watch::Sender<Stage>,
+    pub stage: watch::Sender<AgentStage>,
     /// This host's API, as served to other hosts.
-    pub api: api::Service,
+    pub api: api::ApiService,
     pub notifier: Arc<Notifier>,
     /// Whether the cluster has refused this host's manifest.
     pub manifest_problems: watch::Sender<Vec<blixard_proto::api::Problem>>,
@@ -71,7 +71,7 @@ pub struct HostContext<U, F> {
 
 impl<U, F, C> HostContext<U, F>
 where
-    U: Units,
+    U: HostUnits,
     F: Fn(Config) -> C,
     C: Future<Output = Result<U, UnitsError>>,
 {
@@ -94,7 +94,7 @@ where
     /// Returns when they have stopped, or when the agent is stopped.
     pub async fn stop_all_units(&mut self, own: NodeId, control: &mut mpsc::Receiver<Control>) {
         let reason = "this host was removed from the cluster, and its VMs and tasks are being stopped".to_owned();
-        self.stage.send_replace(Stage::Failed(reason));
+        self.stage.send_replace(AgentStage::Failed(reason));
         crate::network::leave(&RunDir::new(&self.config.node.run_dir));
         let cleared = async {
             match connect_units(self.units.clone(), &self.connect, &self.config, &self.api).await {
@@ -120,7 +120,7 @@ where
         let (directory, directories) = watch::channel(Arc::default());
         let stored = data.enrollment.as_deref().and_then(Enrollment::stored_cluster);
         let inbound = Arc::new(InboundHandler::new(secrets.clone(), options.clock, stored, self.api.clone()));
-        let settings = transport::Settings {
+        let settings = transport::TransportSettings {
             listen: config.node.listen,
             own: config.advertised(),
             servers: config.servers().to_vec(),
@@ -133,7 +133,7 @@ where
         // Signal readiness now, so that dependent units do not wait for other hosts.
         notify(&[NotifyState::Ready]);
 
-        let on_wait = |reason| _ = self.stage.send_replace(Stage::Waiting(reason));
+        let on_wait = |reason| _ = self.stage.send_replace(AgentStage::Waiting(reason));
         let stored = data.enrollment.take();
         let has_rebooted = stored.is_some() && !boot::file(&config.node.run_dir).exists();
         let enrollment = tokio::select! {
@@ -156,7 +156,7 @@ where
             if let Some(reason) = left_out::reason(&data.dir, found) {
                 transport.shutdown().await;
                 tracing::error!("no VM is started: {reason}");
-                self.stage.send_replace(Stage::Failed(reason.clone()));
+                self.stage.send_replace(AgentStage::Failed(reason.clone()));
                 tokio::select! {
                     () = agent_failure::report(config, &reason) => {}
                     () = wait_for_stop(control) => return Ok(None),
@@ -221,7 +221,7 @@ where
 
     /// Replaces the on-disk data with that of the role in `enrollment`.
     async fn change_role(&mut self, enrollment: &Enrollment) -> Result<Data, AgentError> {
-        self.stage.send_replace(Stage::ChangingRole);
+        self.stage.send_replace(AgentStage::ChangingRole);
         tracing::info!(node = %enrollment.identity.node, raft = ?enrollment.raft, "this host's role has changed");
         Data::reset(self.config.raft_dir(), &enrollment.encode(&self.config)).await
     }
@@ -235,14 +235,14 @@ where
         common: CommonParts,
     ) -> Result<ServerParts, AgentError> {
         let Data { dir, store, replica, .. } = data;
-        let Replica { wal, recovered, state } = replica.expect("a server's data includes a replica");
+        let ServerData { wal, recovered, state } = replica.expect("a server's data includes a replica");
         if state.cluster().is_some() {
             common.directory.send_replace(Arc::new(server::directory_of(&state)));
         }
 
         let seed = u64::from_be_bytes(pki::random());
         let AgentOptions { election_ticks, check_ticks, .. } = self.options;
-        let settings = Settings { election_ticks, ..Settings::new(raft, seed) };
+        let settings = DriverSettings { election_ticks, ..DriverSettings::new(raft, seed) };
         let driver = Driver::new(settings, recovered).map_err(|source| AgentError::Resume { path: dir, source })?;
 
         let bootstrap = if state.cluster().is_none() { enrollment.bootstrap_command.clone() } else { None };
@@ -272,7 +272,7 @@ where
     ) -> Result<Option<Enrollment>, AgentError> {
         let RoleState { handle, mut ended, mut enrollment, mut store, mut directories, lease } = role_state;
         if store.is_some() {
-            self.stage.send_replace(Stage::Worker(handle.clone()));
+            self.stage.send_replace(AgentStage::Worker(handle.clone()));
         }
 
         let mut tasks = JoinSet::new();
@@ -306,7 +306,7 @@ where
                     is_member = true;
                     // If the event loop exited instead, `ended` yields the cause.
                     if known.is_ok() && store.is_none() {
-                        self.stage.send_replace(Stage::Member(handle.clone()));
+                        self.stage.send_replace(AgentStage::Member(handle.clone()));
                     }
                 }
                 waited = &mut supported, if is_member && !is_supported => {
@@ -385,7 +385,7 @@ where
 
 /// Waits while the cluster's feature level is outdated; see [`blixard_core::upgrade`]. The manifest is offered, and the
 /// host is registered and reconciled, only afterwards.
-async fn wait_for_supported_level(handle: &Handle, config: &Config, api: &api::Service) -> Result<(), AgentError> {
+async fn wait_for_supported_level(handle: &Handle, config: &Config, api: &api::ApiService) -> Result<(), AgentError> {
     // Meanwhile, the boot ID lets `status` show that this host's VMs have ended with a reboot.
     api.set_boot(boot::boot(&config.node.run_dir).map_err(AgentError::Boot)?);
     handle.await_level(handle.minimum_level()).await;
@@ -397,10 +397,10 @@ async fn connect_units<U, F, C>(
     known: Option<Arc<U>>,
     connect: &F,
     config: &Config,
-    api: &api::Service,
+    api: &api::ApiService,
 ) -> Result<Arc<U>, UnitsError>
 where
-    U: Units,
+    U: HostUnits,
     F: Fn(Config) -> C,
     C: Future<Output = Result<U, UnitsError>>,
 {
@@ -419,7 +419,7 @@ struct RoleState {
     ended: LoopExitReceiver,
     enrollment: Enrollment,
     /// A worker's store, which holds its enrollment. On a server, the event loop owns the store.
-    store: Option<Store>,
+    store: Option<StateStore>,
     directories: watch::Receiver<Arc<MemberDirectory>>,
     lease: LeaseLink,
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use blixard_cluster::server::Handle;
 use blixard_host::inventory::huge_page_pool_mib;
-use blixard_host::systemd::{AbsentRunners, ClusterRunners, GuestRunners, Units};
+use blixard_host::systemd::{AbsentRunners, ClusterRunners, GuestRunners, HostUnits};
 use blixard_model::command::{RunnerInventory, RunnersDigest};
 use blixard_model::types::{NodeName, StorePath};
 use blixard_proto::api::{self as proto, Problem};
@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::huge_pages::HugePages;
-use crate::api::Service;
+use crate::api::ApiService;
 use crate::config::Config;
 
 mod bridge;
@@ -40,7 +40,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 const MAX_PROBLEMS: usize = 5;
 
 /// Where the results go.
-pub struct Outputs {
+pub struct InventoryOutputs {
     pub inventory: watch::Sender<Option<RunnerInventory>>,
     pub problems: watch::Sender<Vec<Problem>>,
     /// See [`HugePages::withheld_mib`].
@@ -48,7 +48,13 @@ pub struct Outputs {
 }
 
 /// Runs until the agent stops.
-pub async fn run<U: Units>(config: Config, handle: Handle, units: Arc<U>, api: Service, outputs: Outputs) {
+pub async fn run<U: HostUnits>(
+    config: Config,
+    handle: Handle,
+    units: Arc<U>,
+    api: ApiService,
+    outputs: InventoryOutputs,
+) {
     let omits_runners = config.manifest.as_ref().is_some_and(|manifest| manifest.store_paths.is_some());
     let request = proto::ListGuestRunnersRequest { host: config.name().to_string(), omits_runners };
     let mut api = api.client();
@@ -88,7 +94,7 @@ struct RunnerTracker<U> {
     config: Config,
     handle: Handle,
     units: Arc<U>,
-    outputs: Outputs,
+    outputs: InventoryOutputs,
     huge_pages: HugePages,
     images: Images,
     retries: Retries,
@@ -96,7 +102,7 @@ struct RunnerTracker<U> {
     fetching: JoinSet<Vec<StorePath>>,
 }
 
-impl<U: Units> RunnerTracker<U> {
+impl<U: HostUnits> RunnerTracker<U> {
     /// Keeps the listed runners, fetches the missing ones, and publishes the outputs. `digest` is from the local state.
     ///
     /// Returns whether the result is settled, so that the next listing can wait for the normal poll interval.
@@ -139,7 +145,7 @@ impl<U: Units> RunnerTracker<U> {
 }
 
 /// Fetches runners for about one poll interval, so that a registration covers many. Returns those that it has tried.
-async fn fetch<U: Units>(units: Arc<U>, runners: Vec<StorePath>) -> Vec<StorePath> {
+async fn fetch<U: HostUnits>(units: Arc<U>, runners: Vec<StorePath>) -> Vec<StorePath> {
     let until = Instant::now() + POLL_INTERVAL;
     let mut tried = Vec::new();
     for runner in runners.into_iter().take_while(|_| Instant::now() < until) {
@@ -164,7 +170,7 @@ async fn other_runners(handle: &Handle, known: RunnersDigest) {
     }
 }
 
-async fn keep(units: &impl Units, listing: &proto::ListGuestRunnersReply) -> Option<AbsentRunners> {
+async fn keep(units: &impl HostUnits, listing: &proto::ListGuestRunnersReply) -> Option<AbsentRunners> {
     let guest = |guest: &proto::GuestRunners| {
         Some(GuestRunners {
             instance: guest.instance.parse().ok()?,

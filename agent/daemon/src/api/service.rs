@@ -13,15 +13,15 @@ use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::handlers::attach::Console;
+use super::handlers::attach::ConsoleTarget;
 use super::handlers::host_reports;
 use super::handlers::status::{explain_unreachable, status};
 use super::middleware::scope::VmScope;
 use super::middleware::{audit, routing};
-use super::{Service, check_size, parse, to_status, view};
+use super::{ApiService, check_size, parse, to_status, view};
 
 #[tonic::async_trait]
-impl proto::api_server::Api for Service {
+impl proto::api_server::Api for ApiService {
     async fn status(&self, request: Request<proto::StatusRequest>) -> Result<Response<proto::StatusReply>, Status> {
         Ok(Response::new(self.read_status(request.into_inner().freshness()).await?))
     }
@@ -448,7 +448,7 @@ impl proto::api_server::Api for Service {
         &self,
         request: Request<Streaming<proto::AttachRequest>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        Ok(Response::new(Box::pin(self.attach_stream(request.into_inner(), Console::Serial).await?)))
+        Ok(Response::new(Box::pin(self.attach_stream(request.into_inner(), ConsoleTarget::Serial).await?)))
     }
 
     type AttachDisplayStream = Self::AttachStream;
@@ -457,7 +457,7 @@ impl proto::api_server::Api for Service {
         &self,
         request: Request<Streaming<proto::AttachRequest>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        Ok(Response::new(Box::pin(self.attach_stream(request.into_inner(), Console::Graphical).await?)))
+        Ok(Response::new(Box::pin(self.attach_stream(request.into_inner(), ConsoleTarget::Graphical).await?)))
     }
 
     async fn plan_trials(

@@ -22,11 +22,11 @@ pub const TOKEN_PLACEHOLDER: &str = "{{token}}";
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Notifications {
+pub struct NotificationSettings {
     #[serde(deserialize_with = "targets")]
-    pub targets: BTreeMap<String, Target>,
+    pub targets: BTreeMap<String, NotificationTarget>,
     /// The URL that the leader requests regularly, so that another service notices when all hosts are down.
-    pub heartbeat: Option<Endpoint>,
+    pub heartbeat: Option<HttpEndpoint>,
     pub heartbeat_interval_seconds: NonZeroU32,
     /// How long a problem must last before it is reported, and be absent before it counts as resolved.
     pub delay_seconds: u32,
@@ -37,7 +37,7 @@ pub struct Notifications {
     pub web_url: Option<String>,
 }
 
-impl Default for Notifications {
+impl Default for NotificationSettings {
     fn default() -> Self {
         Self {
             targets: BTreeMap::new(),
@@ -52,14 +52,14 @@ impl Default for Notifications {
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Target {
+pub enum NotificationTarget {
     Webhook(Webhook),
-    Ntfy(Endpoint),
+    Ntfy(HttpEndpoint),
     /// A program and its arguments.
     Command(Vec<String>),
 }
 
-impl Target {
+impl NotificationTarget {
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Webhook(_) => "webhook",
@@ -72,7 +72,7 @@ impl Target {
 /// An HTTP endpoint. Its files are read for each request, so a missing one cannot keep the agent from starting.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "EndpointFields")]
-pub struct Endpoint {
+pub struct HttpEndpoint {
     pub url: UrlSource,
     /// A file with a bearer token.
     pub token_file: Option<PathBuf>,
@@ -94,7 +94,7 @@ struct EndpointFields {
     token_file: Option<PathBuf>,
 }
 
-impl TryFrom<EndpointFields> for Endpoint {
+impl TryFrom<EndpointFields> for HttpEndpoint {
     type Error = &'static str;
 
     fn try_from(EndpointFields { url, url_file, token_file }: EndpointFields) -> Result<Self, &'static str> {
@@ -111,7 +111,7 @@ impl TryFrom<EndpointFields> for Endpoint {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "WebhookFields")]
 pub struct Webhook {
-    pub endpoint: Endpoint,
+    pub endpoint: HttpEndpoint,
     pub method: Method,
     pub headers: BTreeMap<String, String>,
     /// Replaces the default body.
@@ -156,7 +156,7 @@ impl TryFrom<WebhookFields> for Webhook {
 
     fn try_from(fields: WebhookFields) -> Result<Self, String> {
         let WebhookFields { url, url_file, token_file, method, headers, body } = fields;
-        let endpoint = Endpoint::try_from(EndpointFields { url, url_file, token_file })?;
+        let endpoint = HttpEndpoint::try_from(EndpointFields { url, url_file, token_file })?;
         let bytes = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
         NOTIFICATION_HEADERS.check("headers", bytes).map_err(|excess| excess.to_string())?;
         for (name, value) in &headers {
@@ -166,7 +166,7 @@ impl TryFrom<WebhookFields> for Webhook {
     }
 }
 
-fn check_header(name: &str, value: &str, endpoint: &Endpoint) -> Result<(), &'static str> {
+fn check_header(name: &str, value: &str, endpoint: &HttpEndpoint) -> Result<(), &'static str> {
     let name: http::HeaderName = name.parse().map_err(|_| "HTTP does not allow this name")?;
     if name == http::header::CONTENT_LENGTH || name == http::header::TRANSFER_ENCODING {
         Err("it is set automatically")
@@ -199,8 +199,8 @@ pub fn is_url(text: &str) -> bool {
     })
 }
 
-fn targets<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, Target>, D::Error> {
-    let targets = BTreeMap::<String, Target>::deserialize(deserializer)?;
+fn targets<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, NotificationTarget>, D::Error> {
+    let targets = BTreeMap::<String, NotificationTarget>::deserialize(deserializer)?;
     NOTIFICATION_TARGETS.check("notifications.targets", targets.len()).map_err(D::Error::custom)?;
     for (name, target) in &targets {
         if name == HEARTBEAT || name.parse::<NodeName>().is_err() {
@@ -208,7 +208,7 @@ fn targets<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String
                 "invalid target name {name:?}: expected lower-case letters, digits and hyphens, other than {HEARTBEAT:?}"
             )));
         }
-        if matches!(target, Target::Command(command) if command.is_empty()) {
+        if matches!(target, NotificationTarget::Command(command) if command.is_empty()) {
             return Err(D::Error::custom(format!("the command of the target {name} is empty")));
         }
     }
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     fn error_of(text: &str) -> String {
-        toml::from_str::<Notifications>(text).unwrap_err().message().to_owned()
+        toml::from_str::<NotificationSettings>(text).unwrap_err().message().to_owned()
     }
 
     #[test]
@@ -251,7 +251,7 @@ mod tests {
             assert!(error_of(&format!("web_url = '{url}'")).contains("web_url must"), "{url}");
         }
         assert!(error_of(&format!("web_url = 'https://{}'", "a".repeat(200))).contains("the limit is 200"));
-        let settings: Notifications = toml::from_str("web_url = 'https://example.org/'").unwrap();
+        let settings: NotificationSettings = toml::from_str("web_url = 'https://example.org/'").unwrap();
         assert_eq!(settings.web_url.unwrap(), "https://example.org");
     }
 }

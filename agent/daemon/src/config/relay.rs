@@ -15,7 +15,7 @@ const DEFAULT_MIGRATION_BANDWIDTH_MIB: NonZeroU32 = NonZeroU32::new(100).expect(
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Relay {
+pub struct RelayConfig {
     pub port: NonZeroU16,
     /// This host's address on a storage network. Default: the addresses of the agent.
     pub address: Option<IpAddr>,
@@ -27,13 +27,13 @@ pub struct Relay {
     pub compare_interval_hours: u32,
 }
 
-impl Relay {
+impl RelayConfig {
     pub fn compare_interval(&self) -> Option<Duration> {
         (self.compare_interval_hours > 0).then(|| Duration::from_secs(u64::from(self.compare_interval_hours) * 3600))
     }
 }
 
-impl Default for Relay {
+impl Default for RelayConfig {
     fn default() -> Self {
         Self {
             port: DEFAULT_PORT,

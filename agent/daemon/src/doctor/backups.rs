@@ -3,11 +3,11 @@
 use blixard_proto::state::VolumeState;
 use blixard_sys::amounts::count;
 
-use super::{Cluster, Host, Verdict, ok, warning};
+use super::{CheckVerdict, ClusterFacts, Host, ok, warning};
 
 const FIX: &str = "set services.blixard.backups.directory or services.blixard.backups.restic on the host";
 
-pub fn backups(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
+pub fn backups(host: &Host, cluster: &ClusterFacts) -> Vec<CheckVerdict> {
     match host.facts.storage.as_ref().and_then(|storage| storage.has_backup_target) {
         None => Vec::new(),
         Some(true) => vec![ok("the host has a backup target")],
@@ -15,7 +15,7 @@ pub fn backups(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     }
 }
 
-fn without_target(host: &Host, cluster: &Cluster) -> Verdict {
+fn without_target(host: &Host, cluster: &ClusterFacts) -> CheckVerdict {
     // A deadline without a target comes from `--next-within`, in an operator's own schedule.
     let unscheduled =
         cluster.volumes.iter().filter(|volumes| volumes.node == host.node.name && volumes.backup_due == 0);

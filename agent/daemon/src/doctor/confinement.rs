@@ -2,12 +2,12 @@
 
 use blixard_proto::api as proto;
 
-use super::{Cluster, Host, Verdict, fault, or_ok, warning};
+use super::{CheckVerdict, ClusterFacts, Host, fault, or_ok, warning};
 
 /// After an upgrade, every instance has a gap.
 const MAX_NAMES: usize = 5;
 
-pub fn confinement(host: &Host, _: &Cluster) -> Vec<Verdict> {
+pub fn confinement(host: &Host, _: &ClusterFacts) -> Vec<CheckVerdict> {
     let Some(proto::HostConfinement { gaps, links }) = &host.facts.confinement else { return Vec::new() };
     let gaps = gaps.iter().map(|gap| warning(format!("{}: {}", names(&gap.instances), gap.found), &gap.fix));
     let links = links.iter().map(|link| fault(format!("the next start of a VM will fail: {}", link.found), &link.fix));

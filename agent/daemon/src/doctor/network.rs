@@ -3,13 +3,13 @@
 
 use blixard_proto::api as proto;
 
-use super::{Cluster, Host, Verdict, fault, ok, or_ok, warning};
+use super::{CheckVerdict, ClusterFacts, Host, fault, ok, or_ok, warning};
 
 const START_TAPS: &str = "run `systemctl restart blixard-taps` on the host, and see `journalctl -u blixard-taps`";
 const ALLOW_BRIDGED: &str = "set services.blixard.firewall.allowBridged = true, and list the bridge in \
                              services.blixard.firewall.bridges";
 
-pub fn firewall(host: &Host, _: &Cluster) -> Vec<Verdict> {
+pub fn firewall(host: &Host, _: &ClusterFacts) -> Vec<CheckVerdict> {
     let Some(network) = &host.facts.network else { return Vec::new() };
     let bridges = host.facts.bridges.iter().filter(|bridge| bridge.netfilter);
     let findings = bridges.flat_map(|proto::Bridge { name, forward_filters, reverse_path_filters, .. }| {
@@ -35,7 +35,7 @@ pub fn firewall(host: &Host, _: &Cluster) -> Vec<Verdict> {
     or_ok(findings.chain(of_services), "no firewall rule was found that drops bridged traffic")
 }
 
-pub fn antispoofing(host: &Host, _: &Cluster) -> Vec<Verdict> {
+pub fn antispoofing(host: &Host, _: &ClusterFacts) -> Vec<CheckVerdict> {
     let Some(proto::HostNetwork { ruleset_fault, unguarded_taps, .. }) = &host.facts.network else { return Vec::new() };
     let finding = (!unguarded_taps.is_empty()).then(|| {
         let taps = unguarded_taps.join(", ");
@@ -48,7 +48,7 @@ pub fn antispoofing(host: &Host, _: &Cluster) -> Vec<Verdict> {
     or_ok(finding.into_iter(), "no tap lacks its anti-spoofing rules")
 }
 
-pub fn private(Host { node, facts, .. }: &Host, _: &Cluster) -> Vec<Verdict> {
+pub fn private(Host { node, facts, .. }: &Host, _: &ClusterFacts) -> Vec<CheckVerdict> {
     let mut findings = Vec::new();
     for proto::Attachment { network, addresses, .. } in &node.networks {
         findings.push(match addresses.first() {
@@ -77,7 +77,7 @@ pub fn private(Host { node, facts, .. }: &Host, _: &Cluster) -> Vec<Verdict> {
     or_ok(findings.into_iter(), "no private network is declared")
 }
 
-pub fn macvtap(host: &Host, _: &Cluster) -> Vec<Verdict> {
+pub fn macvtap(host: &Host, _: &ClusterFacts) -> Vec<CheckVerdict> {
     let Some(network) = &host.facts.network else { return Vec::new() };
     let findings = network.ipv6_macvtaps.iter().map(|name| {
         warning(
@@ -89,7 +89,7 @@ pub fn macvtap(host: &Host, _: &Cluster) -> Vec<Verdict> {
 }
 
 /// Returns the fault of a bridge whose taps lose large packets or hold its MTU down. `usual` is the MTU on most hosts.
-pub fn tap_mtu(bridge: &proto::Bridge, usual: u32) -> Option<Verdict> {
+pub fn tap_mtu(bridge: &proto::Bridge, usual: u32) -> Option<CheckVerdict> {
     /// The largest MTU of a tap.
     const MAX_TAP_MTU: u32 = 65_521;
     let proto::Bridge { name, mtu, uplinks, taps, .. } = bridge;

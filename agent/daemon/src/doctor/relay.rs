@@ -3,9 +3,9 @@
 use blixard_proto::api as proto;
 use blixard_sys::ErrorText;
 
-use super::{Cluster, Host, Verdict, fault, or_ok, warning};
+use super::{CheckVerdict, ClusterFacts, Host, fault, or_ok, warning};
 
-pub fn relay(host: &Host, _: &Cluster) -> Vec<Verdict> {
+pub fn relay(host: &Host, _: &ClusterFacts) -> Vec<CheckVerdict> {
     let Some(proto::HostRelay { has_socket, has_copies, unreached, failing }) = &host.facts.relay else {
         return Vec::new();
     };

@@ -1,4 +1,4 @@
-use super::Severity::{Fault, Warning};
+use super::CheckSeverity::{Fault, Warning};
 use super::*;
 
 const NOW: u64 = 1_800_000_000_000;
@@ -41,9 +41,9 @@ fn healthy(name: &str) -> Host {
 fn failing_checks(
     gamma: Result<Host, (proto::Node, Status)>,
     volumes: Vec<proto::Volumes>,
-) -> Vec<(&'static str, Severity)> {
-    let mut findings = Cluster::new(vec![Ok(healthy("alpha")), Ok(healthy("beta")), gamma], volumes).findings();
-    findings.retain(|finding| finding.severity > Severity::Ok);
+) -> Vec<(&'static str, CheckSeverity)> {
+    let mut findings = ClusterFacts::new(vec![Ok(healthy("alpha")), Ok(healthy("beta")), gamma], volumes).findings();
+    findings.retain(|finding| finding.severity > CheckSeverity::Ok);
     for finding in &findings {
         assert!(finding.host == "gamma" && finding.fix.as_ref().is_some_and(|fix| !fix.is_empty()), "{finding:?}");
     }
@@ -63,7 +63,7 @@ fn a_witness_needs_neither_a_fence_nor_kvm() {
 #[test]
 fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
     type Flaw = fn(&mut Host);
-    let flaws: [(&str, Severity, Flaw); 38] = [
+    let flaws: [(&str, CheckSeverity, Flaw); 38] = [
         ("clock", Warning, |host| host.clock_offset_ms = (2000, 2010)),
         ("clock", Fault, |host| host.clock_offset_ms = (-90_000, -89_990)),
         ("watchdog", Warning, |host| host.facts.wants_watchdog = false),

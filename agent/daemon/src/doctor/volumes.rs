@@ -1,11 +1,11 @@
 //! The check of the file systems with a host's volumes and its data directory.
 
-use super::{Cluster, Host, Verdict, fault, or_ok, warning};
+use super::{CheckVerdict, ClusterFacts, Host, fault, or_ok, warning};
 
 const PERSIST: &str = "put the data directory on a persistent file system; with impermanence, add it to the directories in \
     environment.persistence";
 
-pub fn volumes(host: &Host, _: &Cluster) -> Vec<Verdict> {
+pub fn volumes(host: &Host, _: &ClusterFacts) -> Vec<CheckVerdict> {
     let Some(storage) = &host.facts.storage else { return Vec::new() };
     let faults = storage.problems.iter().map(|problem| fault(&problem.message, &problem.hint));
     let in_memory =

@@ -10,7 +10,7 @@ use blixard_host::backup::targets::restic::settings::ResticSettings;
 use blixard_host::files::space::Space;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::shared_storage;
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::mounts::{self, MountCheck};
 use blixard_model::types::{Need, NodeName};
@@ -50,7 +50,7 @@ struct Location {
 }
 
 /// Runs until the agent stops.
-pub async fn monitor<U: Units>(handle: Handle, units: Arc<U>, config: Config, output: watch::Sender<Vec<Problem>>) {
+pub async fn monitor<U: HostUnits>(handle: Handle, units: Arc<U>, config: Config, output: watch::Sender<Vec<Problem>>) {
     let run_dir = RunDir::new(&config.node.run_dir);
     let root = VolumeDir::new(&config.node.data_dir).root().to_owned();
     let Ok(root) = tokio::task::spawn_blocking(move || mounts::resolve(&root)).await else { return };
@@ -133,7 +133,7 @@ impl Locator {
 }
 
 /// Measures a location. The bare mount point of a backup target says nothing about the target.
-async fn measure<U: Units>(units: Arc<U>, config: Config, Location { content, path }: Location) -> Option<Space> {
+async fn measure<U: HostUnits>(units: Arc<U>, config: Config, Location { content, path }: Location) -> Option<Space> {
     let space = units.space(path.clone()).await?;
     if content == Content::Backups {
         let volumes = VolumeDir::new(&config.node.data_dir);

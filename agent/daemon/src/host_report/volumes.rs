@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_host::run_dir::RunDir;
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_host::volumes::VolumeDir;
 use blixard_model::types::InstanceId;
 use blixard_proto::api as proto;
 use tokio::sync::watch;
 
-use crate::api::Service;
+use crate::api::ApiService;
 use crate::api::handlers::host_reports::MAX_ENTRIES;
 use crate::config::{Backups, Config};
 use crate::disk_task::DiskTask;
@@ -32,7 +32,7 @@ mod thaw;
 
 use context::Context;
 use disks::DiskFaults;
-use guests::Guests;
+use guests::GuestObservers;
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval while a job is running, and at which the relay's statuses are read.
@@ -42,10 +42,10 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Keeps `output` up to date until the agent stops. The `supervisor` takes a step in each pass, so that it acts on the
 /// job records that the report shows.
-pub async fn run<U: Units>(
+pub async fn run<U: HostUnits>(
     handle: Handle,
     config: Config,
-    api: Service,
+    api: ApiService,
     mut supervisor: Supervisor<U>,
     output: watch::Sender<proto::VolumeReport>,
 ) {
@@ -75,7 +75,7 @@ struct Gatherer {
     run_dir: RunDir,
     volumes: VolumeDir,
     jobs: JobDir,
-    guests: Guests,
+    guests: GuestObservers,
     disk: DiskTask<Findings>,
     /// The result of the last inspection of the disk that has finished.
     findings: Findings,
@@ -95,7 +95,7 @@ impl Gatherer {
             handle,
             volumes: VolumeDir::new(&config.node.data_dir),
             jobs: JobDir::new(&run_dir),
-            guests: Guests::default(),
+            guests: GuestObservers::default(),
             disk: DiskTask::new(DISK_TIMEOUT),
             findings: Findings::default(),
             run_dir,

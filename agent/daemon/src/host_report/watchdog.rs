@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_host::inventory::devices;
-use blixard_model::fence::{Stage, Unable};
+use blixard_model::fence::{FenceStage, Unable};
 use blixard_model::types::NodeName;
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use tokio::sync::watch;
 
-use crate::config::{Config, Fence};
+use crate::config::{Config, FenceConfig};
 use crate::doctor::watchdog_flaw;
 use crate::reconciler::lease;
 
@@ -26,19 +26,19 @@ pub async fn monitor(handle: Handle, config: Config, output: watch::Sender<Vec<P
             None
         } else {
             match lease::status(&config.node.run_dir).await.ok().map(|status| status.stage) {
-                Some(Stage::Armed { terms, .. }) => {
+                Some(FenceStage::Armed { terms, .. }) => {
                     let active = devices::watchdogs(Path::new(devices::CLASSES), terms.device_timeout_seconds());
                     of_armed_fence(host, &config.fence, &active)
                 }
                 // Once another host has a fence, this is the error `fence-unavailable`.
-                Some(Stage::Unable(cause @ Unable::Watchdog { .. })) if !has_fence => Some(Problem::new(
+                Some(FenceStage::Unable(cause @ Unable::Watchdog { .. })) if !has_fence => Some(Problem::new(
                     ProblemCode::WatchdogMissing,
                     Subject::Host(host.as_str()),
                     format!("{host} cannot run VMs with automatic failover: {cause}"),
                     format!("see `journalctl -u blixard-fence` on {host}"),
                 )),
-                Some(Stage::Unable(_)) => None,
-                Some(Stage::Clearing | Stage::Idle { .. } | Stage::Suspended { .. }) | None => {
+                Some(FenceStage::Unable(_)) => None,
+                Some(FenceStage::Clearing | FenceStage::Idle { .. } | FenceStage::Suspended { .. }) | None => {
                     output.borrow().first().cloned()
                 }
             }
@@ -49,8 +49,8 @@ pub async fn monitor(handle: Handle, config: Config, output: watch::Sender<Vec<P
 }
 
 /// Evaluates the identities of the active watchdogs. An operator who names a device accepts it, whatever its kind.
-fn of_armed_fence(host: &NodeName, settings: &Fence, active: &[String]) -> Option<Problem> {
-    let is_chosen = settings.watchdog != Fence::default().watchdog && !active.is_empty();
+fn of_armed_fence(host: &NodeName, settings: &FenceConfig, active: &[String]) -> Option<Problem> {
+    let is_chosen = settings.watchdog != FenceConfig::default().watchdog && !active.is_empty();
     if is_chosen {
         return None;
     }
@@ -71,7 +71,7 @@ mod tests {
             ("/dev/watchdog0", Some("Software Watchdog"), false),
             ("/dev/watchdog0", None, true),
         ] {
-            let settings = Fence { watchdog: Some(device.into()), ..Fence::default() };
+            let settings = FenceConfig { watchdog: Some(device.into()), ..FenceConfig::default() };
             let problem = of_armed_fence(&"alpha".parse().unwrap(), &settings, active.map(str::to_owned).as_slice());
             assert_eq!(problem.is_some(), is_reported, "{device}: {active:?}");
         }

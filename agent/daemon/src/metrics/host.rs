@@ -5,7 +5,7 @@ use std::time::Instant;
 use blixard_host::net::exchange;
 use blixard_proto::api as proto;
 
-use super::scrape::{Labels, Scrape, host_labels, instance_labels, number};
+use super::scrape::{MetricLabels, Scrape, host_labels, instance_labels, number};
 use crate::api::MemberStatus;
 
 /// Adds the agent's metrics. `own` is `None` while the host is not a member.
@@ -147,7 +147,7 @@ fn instance_usage(scrape: &mut Scrape, host: &str, instances: &[proto::InstanceU
 }
 
 /// Returns the stall time of each resource in seconds, with `labels` and the resource's own.
-fn stalls(labels: &[(&'static str, String)], pressure: Option<proto::Pressure>) -> [(Labels, Option<f64>); 3] {
+fn stalls(labels: &[(&'static str, String)], pressure: Option<proto::Pressure>) -> [(MetricLabels, Option<f64>); 3] {
     let proto::Pressure { cpu_us, memory_us, io_us } = pressure.unwrap_or_default();
     [("cpu", cpu_us), ("memory", memory_us), ("io", io_us)].map(|(resource, micros)| {
         ([labels, &[("resource", resource.to_owned())]].concat(), micros.map(|micros| number(micros) / 1e6))

@@ -8,7 +8,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
 /// Label values are host names, VM names or fixed strings, never free text from a user or guest.
-pub type Labels = Vec<(&'static str, String)>;
+pub type MetricLabels = Vec<(&'static str, String)>;
 
 #[derive(Debug, Default)]
 pub struct Scrape(Vec<Family>);
@@ -17,18 +17,22 @@ pub struct Scrape(Vec<Family>);
 struct Family {
     name: &'static str,
     help: &'static str,
-    samples: Vec<(Labels, f64)>,
+    samples: Vec<(MetricLabels, f64)>,
 }
 
 /// The labelled items that a group of metrics describes.
-pub struct Rows<'a, T> {
+pub struct MetricRows<'a, T> {
     scrape: &'a mut Scrape,
-    rows: Vec<(Labels, T)>,
+    rows: Vec<(MetricLabels, T)>,
 }
 
 impl Scrape {
-    pub fn rows<T>(&mut self, items: impl IntoIterator<Item = T>, labels: impl Fn(&T) -> Labels) -> Rows<'_, T> {
-        Rows { scrape: self, rows: items.into_iter().map(|item| (labels(&item), item)).collect() }
+    pub fn rows<T>(
+        &mut self,
+        items: impl IntoIterator<Item = T>,
+        labels: impl Fn(&T) -> MetricLabels,
+    ) -> MetricRows<'_, T> {
+        MetricRows { scrape: self, rows: items.into_iter().map(|item| (labels(&item), item)).collect() }
     }
 
     pub fn encode(self) -> String {
@@ -40,7 +44,7 @@ impl Scrape {
     }
 }
 
-impl<T> Rows<'_, T> {
+impl<T> MetricRows<'_, T> {
     /// Adds a metric with one sample per item that has a value. A name ending in `_total` makes it a counter.
     pub fn add<V: Into<Option<f64>>>(
         &mut self,
@@ -77,12 +81,12 @@ pub fn number(count: impl TryInto<u64>) -> f64 {
     count.try_into().unwrap_or(u64::MAX) as f64
 }
 
-pub fn host_labels(host: &str) -> Labels {
+pub fn host_labels(host: &str) -> MetricLabels {
     vec![("host", host.to_owned())]
 }
 
 /// Returns the labels of an instance. Prometheus reserves the `instance` label for the scrape target.
-pub fn instance_labels(instance: &str) -> Labels {
+pub fn instance_labels(instance: &str) -> MetricLabels {
     let (vm, replica) = instance.rsplit_once('-').unwrap_or((instance, ""));
     vec![("vm", vm.to_owned()), ("replica", replica.to_owned())]
 }

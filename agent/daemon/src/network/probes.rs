@@ -8,7 +8,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use blixard_model::manifest::networks::MAX_MTU;
-use blixard_model::network::{Directory, Endpoint, PROBE_PORT, PathFault, PathMonitor, Peer, VXLAN_OVERHEAD};
+use blixard_model::network::{
+    Directory, PROBE_PORT, PathFault, PathMonitor, TunnelEndpoint, TunnelPeer, VXLAN_OVERHEAD,
+};
 use blixard_model::types::{HostSlot, NodeId};
 use rustix::net::sockopt;
 use tokio::net::UdpSocket;
@@ -67,7 +69,7 @@ struct Targets {
     /// The largest MTU of any network.
     mtu: Option<u16>,
     /// The other hosts that are alive.
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, TunnelPeer>,
 }
 
 impl Targets {
@@ -79,7 +81,7 @@ impl Targets {
 }
 
 /// The path to each peer, with the endpoint that it leads to.
-struct Paths(BTreeMap<NodeId, (Endpoint, PathMonitor)>);
+struct Paths(BTreeMap<NodeId, (TunnelEndpoint, PathMonitor)>);
 
 impl Paths {
     /// Continues with the faults that this host has registered.
@@ -90,12 +92,12 @@ impl Paths {
 
     /// Forgets the hosts that are gone or have a new endpoint, so that one that returns or reboots starts without a
     /// fault.
-    fn forget_departed(&mut self, peers: &BTreeMap<NodeId, Peer>) {
+    fn forget_departed(&mut self, peers: &BTreeMap<NodeId, TunnelPeer>) {
         self.0.retain(|node, (endpoint, _)| peers.get(node).is_some_and(|peer| peer.endpoint == *endpoint));
     }
 
     /// Adds the paths to new peers, and returns the address and the size of each probe to send.
-    fn begin_round(&mut self, peers: &BTreeMap<NodeId, Peer>, mtu: u16) -> Vec<(Ipv4Addr, u16)> {
+    fn begin_round(&mut self, peers: &BTreeMap<NodeId, TunnelPeer>, mtu: u16) -> Vec<(Ipv4Addr, u16)> {
         let mut probes = Vec::new();
         for (node, peer) in peers {
             let (_, path) = self.0.entry(*node).or_insert_with(|| (peer.endpoint, PathMonitor::default()));
@@ -107,7 +109,7 @@ impl Paths {
     /// Records the largest reply of each peer, and returns the faults.
     fn end_round(
         &mut self,
-        peers: &BTreeMap<NodeId, Peer>,
+        peers: &BTreeMap<NodeId, TunnelPeer>,
         mtu: u16,
         replies: &BTreeMap<IpAddr, u16>,
         has_leader: impl Fn() -> bool,
@@ -162,7 +164,7 @@ async fn exchange(socket: &UdpSocket, probes: &[(Ipv4Addr, u16)]) -> BTreeMap<Ip
 }
 
 /// Returns the largest MTU of guests with which this host's route to `peer` needs no fragments.
-fn route_mtu(peer: &Peer) -> Option<u16> {
+fn route_mtu(peer: &TunnelPeer) -> Option<u16> {
     let ip = peer.address.ip()?;
     let any = if ip.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = std::net::UdpSocket::bind((any, 0)).ok()?;

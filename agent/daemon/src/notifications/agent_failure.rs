@@ -15,7 +15,7 @@ use blixard_sys::{ErrorText, boot_time};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use super::message::{AlertStatus, Item, Message};
+use super::message::{AlertStatus, MessageItem, NotificationMessage};
 use super::{Notifier, delivery};
 use crate::config::Config;
 
@@ -41,7 +41,7 @@ pub async fn report(config: &Config, reason: &str) {
         ..Problem::default()
     };
     let origin = notifier.origin(notifier.cluster.read(|ledger| ledger.cluster.clone()).await);
-    let message = Message::new(AlertStatus::Event, &origin, 0, Item::of(&problem));
+    let message = NotificationMessage::new(AlertStatus::Event, &origin, 0, MessageItem::of(&problem));
     let message = &message.with_link(notifier.settings.web_url.as_deref());
 
     let path = record_path(config);

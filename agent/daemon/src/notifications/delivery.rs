@@ -12,9 +12,11 @@ use blixard_model::untrusted::abbreviate;
 use blixard_sys::input;
 use blixard_sys::program::{self, Keep};
 
-use super::message::{AlertStatus, Message};
+use super::message::{AlertStatus, NotificationMessage};
 use crate::config::notifications::template::Markup;
-use crate::config::notifications::{Endpoint, Method, TOKEN_PLACEHOLDER, Target, UrlSource, Webhook, is_url};
+use crate::config::notifications::{
+    HttpEndpoint, Method, NotificationTarget, TOKEN_PLACEHOLDER, UrlSource, Webhook, is_url,
+};
 
 mod excerpt;
 
@@ -31,7 +33,7 @@ const EX_DATAERR: i32 = 65;
 
 /// Why an attempt has failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
+pub enum DeliveryFailure {
     /// The cause may be this message. Receivers also respond like this to a wrong token, URL or template.
     #[error("{0}")]
     Refused(String),
@@ -40,23 +42,23 @@ pub enum Failure {
     Target(String),
 }
 
-impl From<String> for Failure {
+impl From<String> for DeliveryFailure {
     fn from(cause: String) -> Self {
         Self::Target(cause)
     }
 }
 
 /// Delivers `message`.
-pub async fn send(target: &Target, message: &Message) -> Result<(), Failure> {
+pub async fn send(target: &NotificationTarget, message: &NotificationMessage) -> Result<(), DeliveryFailure> {
     match target {
-        Target::Webhook(webhook) => send_to_webhook(webhook, message).await,
-        Target::Ntfy(endpoint) => send_to_ntfy(endpoint, message).await,
-        Target::Command(words) => send_to_command(words, message).await,
+        NotificationTarget::Webhook(webhook) => send_to_webhook(webhook, message).await,
+        NotificationTarget::Ntfy(endpoint) => send_to_ntfy(endpoint, message).await,
+        NotificationTarget::Command(words) => send_to_command(words, message).await,
     }
 }
 
 /// Sends `message` as JSON, in the form of the webhook's template if it has one.
-async fn send_to_webhook(webhook: &Webhook, message: &Message) -> Result<(), Failure> {
+async fn send_to_webhook(webhook: &Webhook, message: &NotificationMessage) -> Result<(), DeliveryFailure> {
     let mut request = Request::to(&webhook.endpoint).await?;
     request.url = request.url.replace("{{id}}", &message.id);
     request.set_header("Content-Type", "application/json");
@@ -69,7 +71,7 @@ async fn send_to_webhook(webhook: &Webhook, message: &Message) -> Result<(), Fai
 }
 
 /// Sends `message` as plain text, with its title and priority in the headers that ntfy reads.
-async fn send_to_ntfy(endpoint: &Endpoint, message: &Message) -> Result<(), Failure> {
+async fn send_to_ntfy(endpoint: &HttpEndpoint, message: &NotificationMessage) -> Result<(), DeliveryFailure> {
     let (priority, tag) = match message.status {
         AlertStatus::Firing if message.main.severity == "error" => ("high", "rotating_light"),
         AlertStatus::Firing | AlertStatus::Event => ("default", "warning"),
@@ -91,7 +93,7 @@ async fn send_to_ntfy(endpoint: &Endpoint, message: &Message) -> Result<(), Fail
 }
 
 /// Runs a command with `message` in its environment, and as an email on its standard input.
-async fn send_to_command(words: &[String], message: &Message) -> Result<(), Failure> {
+async fn send_to_command(words: &[String], message: &NotificationMessage) -> Result<(), DeliveryFailure> {
     let (program, arguments) = words.split_first().expect("the configuration has no empty command");
     let mut command = Command::new(program);
     command.args(arguments).envs([
@@ -106,18 +108,18 @@ async fn send_to_command(words: &[String], message: &Message) -> Result<(), Fail
     let errors = String::from_utf8_lossy(&stderr);
     match status.code() {
         Some(0) => Ok(()),
-        Some(EX_DATAERR) => Err(Failure::Refused(describe_exit("the command", status, &errors))),
-        _ => Err(Failure::Target(describe_exit("the command", status, &errors))),
+        Some(EX_DATAERR) => Err(DeliveryFailure::Refused(describe_exit("the command", status, &errors))),
+        _ => Err(DeliveryFailure::Target(describe_exit("the command", status, &errors))),
     }
 }
 
 /// Requests the heartbeat URL.
-pub async fn ping(endpoint: &Endpoint) -> Result<(), Failure> {
+pub async fn ping(endpoint: &HttpEndpoint) -> Result<(), DeliveryFailure> {
     Request::to(endpoint).await?.perform().await
 }
 
 /// Returns why the files of an endpoint are unusable, if they are.
-pub async fn check_files(endpoint: &Endpoint) -> Result<(), String> {
+pub async fn check_files(endpoint: &HttpEndpoint) -> Result<(), String> {
     Request::to(endpoint).await.map(drop)
 }
 
@@ -135,7 +137,7 @@ struct Request {
 
 impl Request {
     /// Returns a request with the URL and the token of an endpoint.
-    async fn to(endpoint: &Endpoint) -> Result<Self, String> {
+    async fn to(endpoint: &HttpEndpoint) -> Result<Self, String> {
         let url = match &endpoint.url {
             UrlSource::Given(url) => url.clone(),
             UrlSource::File(path) => Some(read_secret(path).await?)
@@ -167,7 +169,7 @@ impl Request {
         }
     }
 
-    async fn perform(self) -> Result<(), Failure> {
+    async fn perform(self) -> Result<(), DeliveryFailure> {
         let mut options = vec![("url", self.url)];
         options.extend(self.headers.into_values().map(|line| ("header", line)));
         if let Some((method, body)) = self.upload {
@@ -185,17 +187,17 @@ impl Request {
         let stderr = String::from_utf8_lossy(&output.stderr);
         let (errors, status) = stderr.rsplit_once('\n').unwrap_or_default();
         if !output.status.success() {
-            return Err(Failure::Target(describe_exit("curl", output.status, errors)));
+            return Err(DeliveryFailure::Target(describe_exit("curl", output.status, errors)));
         }
 
         let response = String::from_utf8_lossy(&output.stdout);
         let cause = with_detail(format!("HTTP status {status}"), &excerpt::excerpt(&response, &self.secrets));
         match status.parse::<u16>() {
             Ok(200..300) => Ok(()),
-            Ok(300..400) => Err(Failure::Target(format!("HTTP status {status}; redirects are not followed"))),
+            Ok(300..400) => Err(DeliveryFailure::Target(format!("HTTP status {status}; redirects are not followed"))),
             // A web application firewall responds with 403 or 406 to text that resembles an attack.
-            Ok(400 | 403 | 406 | 413 | 422) => Err(Failure::Refused(cause)),
-            _ => Err(Failure::Target(cause)),
+            Ok(400 | 403 | 406 | 413 | 422) => Err(DeliveryFailure::Refused(cause)),
+            _ => Err(DeliveryFailure::Target(cause)),
         }
     }
 }

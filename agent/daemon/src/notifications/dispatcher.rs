@@ -13,10 +13,10 @@ use blixard_proto::problem::{ProblemCode, Subject};
 use tokio::task::JoinSet;
 
 use super::Notifier;
-use super::delivery::{self, Failure};
-use super::ledger::{Ledger, Store};
-use super::message::Message;
-use crate::config::notifications::{HEARTBEAT, Target, Webhook};
+use super::delivery::{self, DeliveryFailure};
+use super::ledger::{Ledger, LedgerStore};
+use super::message::NotificationMessage;
+use crate::config::notifications::{HEARTBEAT, NotificationTarget, Webhook};
 
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(120);
@@ -37,7 +37,7 @@ struct Lane {
 struct FinishedDelivery {
     target: String,
     /// The heartbeat has none.
-    message: Option<Message>,
+    message: Option<NotificationMessage>,
     outcome: Outcome,
 }
 
@@ -71,7 +71,7 @@ impl Lane {
 
 impl Dispatcher {
     /// Returns the ledgers whose messages this host delivers.
-    fn stores<'a>(&self, notifier: &'a Notifier) -> Vec<&'a Store> {
+    fn stores<'a>(&self, notifier: &'a Notifier) -> Vec<&'a LedgerStore> {
         std::iter::once(&notifier.local).chain(self.is_sender.then_some(&notifier.cluster)).collect()
     }
 
@@ -168,7 +168,7 @@ impl Dispatcher {
         None
     }
 
-    async fn dequeue(&self, notifier: &Notifier, target: &str, message: &Message) {
+    async fn dequeue(&self, notifier: &Notifier, target: &str, message: &NotificationMessage) {
         let remove = |ledger: &mut Ledger| {
             ledger.retain_deliveries(|queued, pending| queued.id != message.id || pending != target);
         };
@@ -181,8 +181,10 @@ impl Dispatcher {
     pub async fn problems(&self, notifier: &Notifier) -> Vec<Problem> {
         let host = notifier.host.as_str();
         let targets = notifier.settings.targets.iter().map(|(name, target)| match target {
-            Target::Webhook(Webhook { endpoint, .. }) | Target::Ntfy(endpoint) => (name.as_str(), Some(endpoint)),
-            Target::Command(_) => (name.as_str(), None),
+            NotificationTarget::Webhook(Webhook { endpoint, .. }) | NotificationTarget::Ntfy(endpoint) => {
+                (name.as_str(), Some(endpoint))
+            }
+            NotificationTarget::Command(_) => (name.as_str(), None),
         });
         let heartbeat = notifier.settings.heartbeat.iter().map(|endpoint| (HEARTBEAT, Some(endpoint)));
         let all: Vec<_> = targets.chain(heartbeat).collect();
@@ -222,10 +224,15 @@ impl Dispatcher {
 }
 
 /// Sends `message`, and after a refusal the `notice` of that. There is no notice if the target has just accepted it.
-async fn attempt(target: &Target, message: &Message, notice: Option<&Message>, retry_delay: Duration) -> Outcome {
+async fn attempt(
+    target: &NotificationTarget,
+    message: &NotificationMessage,
+    notice: Option<&NotificationMessage>,
+    retry_delay: Duration,
+) -> Outcome {
     let error = match delivery::send(target, message).await {
         Ok(()) => return Outcome::Delivered,
-        Err(Failure::Target(error)) if retry_delay < MAX_RETRY_DELAY => return Outcome::TargetFailed(error),
+        Err(DeliveryFailure::Target(error)) if retry_delay < MAX_RETRY_DELAY => return Outcome::TargetFailed(error),
         // A failure that lasts may be a refusal too, as that of a receiver which crashes on one message.
         Err(failure) => failure.to_string(),
     };

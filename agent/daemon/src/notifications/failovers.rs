@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 const PAGE_SIZE: usize = 500;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Failover {
+pub struct FailoverNotice {
     pub instance: String,
     pub from: String,
     /// The same host if it has returned in time to start the instance again.
@@ -16,7 +16,7 @@ pub struct Failover {
 }
 
 /// Returns the failovers in the next page of events after number `after`, and the last number of that page.
-pub fn page(state: &State, after: u64) -> (Vec<Failover>, u64) {
+pub fn page(state: &State, after: u64) -> (Vec<FailoverNotice>, u64) {
     // A restore of the cluster sets the numbers back.
     let mut last = after.min(state.newest_event());
     let mut failovers = Vec::new();
@@ -27,7 +27,7 @@ pub fn page(state: &State, after: u64) -> (Vec<Failover>, u64) {
                 instance,
                 node,
                 what: InstanceEvent::Placed { because: PlacementReason::Lost { from }, .. },
-            } => failovers.push(Failover {
+            } => failovers.push(FailoverNotice {
                 instance: instance.to_string(),
                 from: from.to_string(),
                 to: node.to_string(),
@@ -41,7 +41,7 @@ pub fn page(state: &State, after: u64) -> (Vec<Failover>, u64) {
 
 /// Returns the instances with manual failover that were on a host before it booted. They have no event of their own,
 /// because they keep their placement. A drain would have ended it.
-fn rebooted_with(state: &State, host: &NodeName, booted_at: Timestamp) -> Vec<Failover> {
+fn rebooted_with(state: &State, host: &NodeName, booted_at: Timestamp) -> Vec<FailoverNotice> {
     let Some((node, _)) = state.node_named(host) else { return Vec::new() };
     let was_running = |id: &&InstanceId| {
         let placement = state.instances().get(*id).and_then(|instance| instance.placement.as_deref());
@@ -50,7 +50,7 @@ fn rebooted_with(state: &State, host: &NodeName, booted_at: Timestamp) -> Vec<Fa
         })
     };
     let restarted =
-        |id: &InstanceId| Failover { instance: id.to_string(), from: host.to_string(), to: host.to_string() };
+        |id: &InstanceId| FailoverNotice { instance: id.to_string(), from: host.to_string(), to: host.to_string() };
     state.placed_on(node).filter(was_running).map(restarted).collect()
 }
 
@@ -87,7 +87,7 @@ mod tests {
             assert_eq!(reply.refusal(), None, "entry {index}");
         }
         let name = first().name.to_string();
-        let expected = Failover { instance: "db-0".to_owned(), from: name.clone(), to: name };
+        let expected = FailoverNotice { instance: "db-0".to_owned(), from: name.clone(), to: name };
         assert_eq!(page(&state, 0), (vec![expected], state.newest_event()));
         assert_eq!(page(&state, 1000), (vec![], state.newest_event()), "after a restore from an older backup");
     }

@@ -14,9 +14,9 @@ use super::crashes::Exits;
 use super::ledger::Ledger;
 use super::tracker::{Observation, Tracker};
 use super::{Notifier, failovers};
-use crate::api::Service;
+use crate::api::ApiService;
 use crate::api::handlers::instance::call_server;
-use crate::config::notifications::Notifications;
+use crate::config::notifications::NotificationSettings;
 
 /// The minimum interval between two reads of the status, and what each host and instance adds to it.
 const STATUS_INTERVAL: Duration = Duration::from_secs(2);
@@ -41,7 +41,7 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    pub fn new(term: Term, cluster: String, settings: &Notifications) -> Self {
+    pub fn new(term: Term, cluster: String, settings: &NotificationSettings) -> Self {
         Self {
             term,
             cluster,
@@ -55,7 +55,7 @@ impl Leadership {
     }
 
     /// Queues the messages that are due. Returns whether this host is known to lead, and so may deliver them.
-    pub async fn check(&mut self, notifier: &Notifier, handle: &Handle, api: &Service) -> bool {
+    pub async fn check(&mut self, notifier: &Notifier, handle: &Handle, api: &ApiService) -> bool {
         // At the start of a term, this fetches what the previous leader has left on any server.
         self.exchange(notifier, handle).await;
 

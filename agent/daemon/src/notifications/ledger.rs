@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 
 use super::alerts::Key;
 use super::crashes::Crashes;
-use super::message::{Item, Message};
+use super::message::{MessageItem, NotificationMessage};
 
 /// Maximum number of undelivered messages. A further one replaces the oldest.
 pub const MAX_QUEUED: usize = 100;
@@ -37,10 +37,10 @@ pub struct Ledger {
 pub struct Incident {
     /// The id of that message.
     pub id: String,
-    pub main: Item,
+    pub main: MessageItem,
     /// The other problems with the code of `main` that the message has listed, and the number of all of them.
     #[serde(default)]
-    pub alike: Vec<Item>,
+    pub alike: Vec<MessageItem>,
     #[serde(default)]
     pub alike_count: usize,
     /// The problems that are left. The incident ends with the last that has the code of `main`.
@@ -49,13 +49,13 @@ pub struct Incident {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Queued {
-    pub message: Message,
+    pub message: NotificationMessage,
     /// The targets that have yet to receive the message.
     pub targets: BTreeSet<String>,
 }
 
 impl Ledger {
-    pub fn enqueue(&mut self, message: Message, targets: &BTreeSet<String>) {
+    pub fn enqueue(&mut self, message: NotificationMessage, targets: &BTreeSet<String>) {
         self.sequence += 1;
         if self.queue.len() >= MAX_QUEUED {
             self.queue.pop_front();
@@ -66,12 +66,12 @@ impl Ledger {
     }
 
     /// Returns the undelivered messages of a target, oldest first.
-    pub fn queued_for(&self, target: &str) -> impl Iterator<Item = &Message> {
+    pub fn queued_for(&self, target: &str) -> impl Iterator<Item = &NotificationMessage> {
         self.queue.iter().filter(move |queued| queued.targets.contains(target)).map(|queued| &queued.message)
     }
 
     /// Keeps the deliveries for which `is_needed` returns true, given the message and the target.
-    pub fn retain_deliveries(&mut self, is_needed: impl Fn(&Message, &str) -> bool) {
+    pub fn retain_deliveries(&mut self, is_needed: impl Fn(&NotificationMessage, &str) -> bool) {
         self.queue.retain_mut(|Queued { message, targets }| {
             targets.retain(|target| is_needed(message, target));
             !targets.is_empty()
@@ -87,13 +87,13 @@ impl Ledger {
 }
 
 /// A ledger and its file. If the file is lost, open problems are reported again.
-pub struct Store {
+pub struct LedgerStore {
     path: PathBuf,
     /// Held while the file is written, so that writes keep their order.
     ledger: Mutex<Ledger>,
 }
 
-impl Store {
+impl LedgerStore {
     pub fn open(path: PathBuf) -> Self {
         let ledger = run_dir::read(&path).unwrap_or_else(|error| {
             tracing::warn!(error = error_chain(&error), "cannot read the record of notifications; starting a new one");
@@ -160,7 +160,10 @@ mod tests {
         let mut ledger = Ledger::default();
         let message = hostile();
         for number in 0..MAX_QUEUED + 3 {
-            ledger.enqueue(Message { id: number.to_string(), ..message.clone() }, &["mail".to_owned()].into());
+            ledger.enqueue(
+                NotificationMessage { id: number.to_string(), ..message.clone() },
+                &["mail".to_owned()].into(),
+            );
         }
         assert_eq!((ledger.queued_for("mail").next().unwrap().id.as_str(), ledger.dropped), ("3", 3));
         assert!(ledger.encode().len() < blixard_model::limits::REQUEST.max);
@@ -186,8 +189,8 @@ mod tests {
         std::fs::write(&path, "{\"torn").unwrap();
         let ledger =
             |cluster: &str, revision| Ledger { cluster: cluster.to_owned(), revision, ..Ledger::default() }.encode();
-        assert!(Store::open(path.clone()).merge("own", &ledger("own", 5)).await.is_empty());
-        let store = Store::open(path);
+        assert!(LedgerStore::open(path.clone()).merge("own", &ledger("own", 5)).await.is_empty());
+        let store = LedgerStore::open(path);
         for refused in [ledger("own", 4), ledger("other", 9), b"[".to_vec()] {
             assert_eq!(store.merge("own", &refused).await, ledger("own", 5));
         }

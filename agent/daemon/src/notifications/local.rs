@@ -14,8 +14,8 @@ use super::alerts::{Alert, Key, Urgency};
 use super::ledger::Ledger;
 use super::tracker::{Observation, Tracker};
 use crate::api::view::suspension;
-use crate::api::{Service, unregistered_reboot};
-use crate::config::notifications::{HEARTBEAT, Notifications};
+use crate::api::{ApiService, unregistered_reboot};
+use crate::config::notifications::{HEARTBEAT, NotificationSettings};
 
 /// The interval at which a host checks that the leader has targets, and the timeout for that.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(15);
@@ -31,7 +31,7 @@ pub struct LocalWatch {
 }
 
 impl LocalWatch {
-    pub fn new(settings: &Notifications) -> Self {
+    pub fn new(settings: &NotificationSettings) -> Self {
         Self {
             tracker: Tracker::new(settings),
             has_had_quorum: false,
@@ -53,7 +53,7 @@ impl LocalWatch {
     }
 
     /// Queues the messages about this host that are due.
-    pub async fn check(&mut self, notifier: &Notifier, handle: &Handle, api: &Service, cluster: &str) {
+    pub async fn check(&mut self, notifier: &Notifier, handle: &Handle, api: &ApiService, cluster: &str) {
         let read = handle.read(|state, raft_status| {
             let leader = raft_status.leader.and_then(|raft| state.node_of_raft(raft));
             (raft_status.has_quorum(), state.shutdown().is_some(), leader.map(|(_, node)| node.name.to_string()))
@@ -92,7 +92,7 @@ impl LocalWatch {
     }
 
     /// Keeps the last result if the leader does not respond.
-    async fn check_leader(&mut self, api: &Service, leader: Option<String>) {
+    async fn check_leader(&mut self, api: &ApiService, leader: Option<String>) {
         let Some(leader) = leader else { return };
         let request = TestNotificationsRequest { host: leader.clone(), dry_run: true };
         let has_targets =
@@ -105,7 +105,7 @@ impl LocalWatch {
 }
 
 /// Describes the loss of the quorum: its cause, its effects on this host's VMs, and the recovery.
-fn no_quorum(host: &NodeName, handle: &Handle, api: &Service) -> Problem {
+fn no_quorum(host: &NodeName, handle: &Handle, api: &ApiService) -> Problem {
     let mut facts = vec![format!("{host} cannot reach a majority of the servers")];
     let unreachable = handle.unreachable_servers();
     let names = handle.read(|state, _| unreachable.iter().map(|node| state.name_of(*node)).collect::<Vec<_>>());

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::alerts::Key;
-use super::failovers::Failover;
+use super::failovers::FailoverNotice;
 use crate::config::notifications::template::{Markup, Placeholder, Template};
 
 /// Maximum number of problems, and of failovers, that a message lists. It counts the others.
@@ -52,14 +52,14 @@ pub struct Origin {
 
 /// A problem as a message has it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Item {
+pub struct MessageItem {
     pub key: Key,
     pub severity: String,
     pub message: String,
     pub hint: String,
 }
 
-impl Item {
+impl MessageItem {
     pub fn of(problem: &Problem) -> Self {
         let key = Key::of(problem);
         Self {
@@ -95,7 +95,7 @@ impl Item {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Message {
+pub struct NotificationMessage {
     /// The same in every attempt to deliver this message.
     pub id: String,
     /// The id of the message that has reported the problem.
@@ -103,20 +103,20 @@ pub struct Message {
     pub status: AlertStatus,
     pub origin: Origin,
     /// The problem that the message is about.
-    pub main: Item,
+    pub main: MessageItem,
     /// The first of the other problems that the message covers, and the number of all of them.
-    pub related: Vec<Item>,
+    pub related: Vec<MessageItem>,
     pub related_count: usize,
-    pub failovers: Vec<Failover>,
+    pub failovers: Vec<FailoverNotice>,
     pub failover_count: usize,
     /// The subject's page in the web UI. The host that delivers the message sets it.
     #[serde(skip)]
     pub link: Option<String>,
 }
 
-impl Message {
+impl NotificationMessage {
     /// `sequence` tells apart the messages with the same origin.
-    pub fn new(status: AlertStatus, origin: &Origin, sequence: u64, main: Item) -> Self {
+    pub fn new(status: AlertStatus, origin: &Origin, sequence: u64, main: MessageItem) -> Self {
         let Origin { cluster, host, time_ms } = origin;
         let id = id_of(&format!("{cluster} {host} {time_ms} {sequence} {:?}", main.key));
         Self {
@@ -135,22 +135,22 @@ impl Message {
 
     pub fn test(origin: &Origin) -> Self {
         let text = format!("{} can deliver notifications to this target", origin.host);
-        Self::new(AlertStatus::Test, origin, 0, Item::about_cluster("test", text, ""))
+        Self::new(AlertStatus::Test, origin, 0, MessageItem::about_cluster("test", text, ""))
     }
 
     /// Returns a message about failovers whose host is not reported itself.
-    pub fn failover(origin: &Origin, sequence: u64, failovers: &[Failover]) -> Self {
+    pub fn failover(origin: &Origin, sequence: u64, failovers: &[FailoverNotice]) -> Self {
         let text = "VMs were restarted, because their host had crashed or lost its lease".to_owned();
-        let main = Item::about_cluster("failover", text, "see `blixard events`, and the journal of that host");
+        let main = MessageItem::about_cluster("failover", text, "see `blixard events`, and the journal of that host");
         Self::new(AlertStatus::Event, origin, sequence, main).with_failovers(failovers)
     }
 
     pub fn with_related(self, problems: &[&Problem]) -> Self {
-        let related = problems.iter().take(MAX_PROBLEMS - 1).map(|problem| Item::of(problem)).collect();
+        let related = problems.iter().take(MAX_PROBLEMS - 1).map(|problem| MessageItem::of(problem)).collect();
         Self { related, related_count: problems.len(), ..self }
     }
 
-    pub fn with_failovers(self, failovers: &[Failover]) -> Self {
+    pub fn with_failovers(self, failovers: &[FailoverNotice]) -> Self {
         let listed = failovers.iter().take(MAX_FAILOVERS).cloned().collect();
         Self { failovers: listed, failover_count: failovers.len(), ..self }
     }
@@ -159,8 +159,10 @@ impl Message {
     pub fn refusal_notice(&self) -> Self {
         let text = format!("this target has refused a message ({}, {})", self.main.key.code, self.status.as_str());
         let hint = "unless the message follows, `blixard events` shows it with the receiver's response";
-        let main =
-            Item { severity: self.main.severity.clone(), ..Item::about_cluster("notification-refused", text, hint) };
+        let main = MessageItem {
+            severity: self.main.severity.clone(),
+            ..MessageItem::about_cluster("notification-refused", text, hint)
+        };
         let id = id_of(&self.id);
         Self { incident: id.clone(), id, ..Self::new(AlertStatus::Event, &self.origin, 0, main) }
     }
@@ -227,7 +229,7 @@ impl Message {
 
     /// Returns the lost hosts, then the failovers and other effects, and then the hints for the hosts.
     fn host_loss_lines(&self) -> Vec<String> {
-        let (hosts, mut effects): (Vec<&Item>, Vec<&Item>) =
+        let (hosts, mut effects): (Vec<&MessageItem>, Vec<&MessageItem>) =
             self.items().partition(|item| item.key.is(ProblemCode::HostUnreachable));
         effects.sort_by_key(|effect| effect.key.is(ProblemCode::FailoverFrozen));
 
@@ -263,7 +265,7 @@ impl Message {
     }
 
     /// Returns the listed problems, with the main one first.
-    fn items(&self) -> impl Iterator<Item = &Item> {
+    fn items(&self) -> impl Iterator<Item = &MessageItem> {
         std::iter::once(&self.main).chain(&self.related)
     }
 
@@ -277,7 +279,7 @@ impl Message {
 
     fn failover_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        lines.extend(self.failovers.iter().map(|Failover { instance, from, to }| {
+        lines.extend(self.failovers.iter().map(|FailoverNotice { instance, from, to }| {
             if from == to {
                 format!("failover: {instance} was restarted on {to}")
             } else {
@@ -302,7 +304,7 @@ impl Message {
             "title": self.title(),
             "text": self.text(),
             "url": self.link,
-            "related": self.related.iter().map(Item::json).collect::<Value>(),
+            "related": self.related.iter().map(MessageItem::json).collect::<Value>(),
             "relatedCount": self.related_count,
             "failovers": self.failovers,
             "failoverCount": self.failover_count,
@@ -363,10 +365,11 @@ pub mod tests {
     }
 
     /// Returns a message in which every text of the problem is hostile and long.
-    pub fn hostile() -> Message {
+    pub fn hostile() -> NotificationMessage {
         let text = HOSTILE.repeat(100);
         let problem = Problem::new(ProblemCode::TaskStuck, Subject::Task(&text), &text, &text);
-        Message::new(AlertStatus::Firing, &origin(), 1, Item::of(&problem)).with_related(&[&problem; 30])
+        NotificationMessage::new(AlertStatus::Firing, &origin(), 1, MessageItem::of(&problem))
+            .with_related(&[&problem; 30])
     }
 
     #[test]
@@ -380,15 +383,15 @@ pub mod tests {
             (AlertStatus::Firing, Subject::Vm("web"), "problems"),
             (AlertStatus::Event, Subject::Cluster, "events"),
         ] {
-            let item = Item::of(&Problem::new(ProblemCode::TaskStuck, subject, "", ""));
-            let message = Message::new(status, &origin(), 1, item).with_link(Some("https://example.org"));
+            let item = MessageItem::of(&Problem::new(ProblemCode::TaskStuck, subject, "", ""));
+            let message = NotificationMessage::new(status, &origin(), 1, item).with_link(Some("https://example.org"));
             let link = format!("https://example.org/#/{page}");
             assert_eq!(message.json()["url"], link);
             assert_eq!(message.email().lines().last().unwrap(), link);
         }
-        let item = Item::of(&Problem::new(ProblemCode::ServerNotJoined, Subject::Host("gamma"), "", ""));
+        let item = MessageItem::of(&Problem::new(ProblemCode::ServerNotJoined, Subject::Host("gamma"), "", ""));
         assert_eq!(
-            Message::new(AlertStatus::Firing, &origin(), 1, item).with_link(Some("")).link.unwrap(),
+            NotificationMessage::new(AlertStatus::Firing, &origin(), 1, item).with_link(Some("")).link.unwrap(),
             "/#/problems"
         );
     }

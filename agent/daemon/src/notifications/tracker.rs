@@ -7,10 +7,10 @@ use blixard_proto::problem::ProblemCode;
 
 use super::alerts::{Alert, Key, Urgency};
 use super::crashes::Throttle;
-use super::failovers::Failover;
+use super::failovers::FailoverNotice;
 use super::ledger::{Incident, Ledger};
-use super::message::{AlertStatus, Item, Message, Origin};
-use crate::config::notifications::Notifications;
+use super::message::{AlertStatus, MessageItem, NotificationMessage, Origin};
+use crate::config::notifications::NotificationSettings;
 
 /// How long the message about a lost host waits for its failovers, which the slowest watchdog may delay.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(180);
@@ -43,13 +43,13 @@ pub struct Tracker {
     /// Since when each reported problem has been absent.
     absent: BTreeMap<Key, Instant>,
     /// The failovers that have not been reported, and when the first was found.
-    failovers: Vec<Failover>,
+    failovers: Vec<FailoverNotice>,
     failovers_since: Option<Instant>,
     crashes: Throttle,
 }
 
 impl Tracker {
-    pub fn new(settings: &Notifications) -> Self {
+    pub fn new(settings: &NotificationSettings) -> Self {
         Self {
             delay: Duration::from_secs(settings.delay_seconds.into()),
             transition: Duration::from_secs(settings.transition_seconds.into()),
@@ -62,7 +62,7 @@ impl Tracker {
         }
     }
 
-    pub fn add_failovers(&mut self, failovers: Vec<Failover>, now: Instant) {
+    pub fn add_failovers(&mut self, failovers: Vec<FailoverNotice>, now: Instant) {
         if !failovers.is_empty() {
             self.failovers_since.get_or_insert(now);
             self.failovers.extend(failovers);
@@ -84,7 +84,7 @@ impl Tracker {
         self.report_crashes(ledger, seen);
         let is_due = self.failovers_since.is_some_and(|since| seen.now >= since + self.delay);
         if is_due && !self.awaits_lost_host(seen) {
-            let message = Message::failover(&seen.origin, ledger.sequence, &self.take_failovers());
+            let message = NotificationMessage::failover(&seen.origin, ledger.sequence, &self.take_failovers());
             ledger.enqueue(message, &self.targets);
         }
     }
@@ -103,7 +103,8 @@ impl Tracker {
         });
         let due = self.crashes.take_due(&mut ledger.crashes.pending, &unreported, self.delay, seen.now);
         if let Some((main, related)) = due.split_first() {
-            let message = Message::new(AlertStatus::Event, &seen.origin, ledger.sequence, Item::of(main));
+            let message =
+                NotificationMessage::new(AlertStatus::Event, &seen.origin, ledger.sequence, MessageItem::of(main));
             ledger.enqueue(message.with_related(&related.iter().collect::<Vec<_>>()), &self.targets);
         }
     }
@@ -118,7 +119,7 @@ impl Tracker {
         }
     }
 
-    fn take_failovers(&mut self) -> Vec<Failover> {
+    fn take_failovers(&mut self) -> Vec<FailoverNotice> {
         self.failovers_since = None;
         std::mem::take(&mut self.failovers)
     }
@@ -140,11 +141,11 @@ impl Tracker {
                 ledger.incidents.push(incident);
             } else {
                 // Any consequence that is left starts to wait again, and gets a message of its own.
-                let message = Message {
+                let message = NotificationMessage {
                     incident: incident.id,
                     related: incident.alike,
                     related_count: incident.alike_count,
-                    ..Message::new(AlertStatus::Resolved, &seen.origin, ledger.sequence, incident.main)
+                    ..NotificationMessage::new(AlertStatus::Resolved, &seen.origin, ledger.sequence, incident.main)
                 };
                 ledger.enqueue(message, &self.targets);
             }
@@ -201,8 +202,9 @@ impl Tracker {
         // A message lists only the first problems, so those with the same code go first, and errors before the rest.
         let mut related: Vec<_> = keys.iter().filter(|key| *key != due).map(|key| &seen.alerts[key].problem).collect();
         related.sort_by_key(|problem| (problem.code != due.code, !problem.is_error()));
-        let main = Item::of(&seen.alerts[due].problem);
-        let message = Message::new(AlertStatus::Firing, &seen.origin, ledger.sequence, main).with_related(&related);
+        let main = MessageItem::of(&seen.alerts[due].problem);
+        let message =
+            NotificationMessage::new(AlertStatus::Firing, &seen.origin, ledger.sequence, main).with_related(&related);
 
         ledger.incidents.push(Incident {
             id: message.id.clone(),

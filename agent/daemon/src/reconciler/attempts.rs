@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use blixard_core::reconcile::{self, Reason, UnitAction};
-use blixard_host::systemd::{Units, UnitsError};
+use blixard_core::reconcile::{self, ChangeReason, UnitAction};
+use blixard_host::systemd::{HostUnits, UnitsError};
 use blixard_model::command::{TaskPhase, TaskReport, TraceParent};
 use blixard_model::types::{Generation, InstanceId, StorePath, TaskId};
 use blixard_model::unit::{Observed, UnitChange, UnitPhase, VmUnit};
@@ -72,7 +72,7 @@ enum Work {
 }
 
 /// The outcome of an attempt.
-pub enum Outcome {
+pub enum AttemptOutcome {
     Changed,
     Prepared(StorePath),
     Cancelled,
@@ -196,22 +196,22 @@ impl Attempts {
     }
 
     /// Records the outcome of an attempt.
-    pub fn record(&mut self, Finished { name, outcome }: Finished) {
+    pub fn record(&mut self, FinishedAttempt { name, outcome }: FinishedAttempt) {
         match outcome {
             // Any attempt now in progress under this name is a newer one.
-            Outcome::Cancelled => return,
-            Outcome::Changed => {
+            AttemptOutcome::Cancelled => return,
+            AttemptOutcome::Changed => {
                 self.failed.remove(&name);
                 self.prepared.remove(&name);
             }
-            Outcome::Prepared(runner) => {
+            AttemptOutcome::Prepared(runner) => {
                 self.prepared.insert(name.clone(), runner);
             }
-            Outcome::Failed(change, message) => {
+            AttemptOutcome::Failed(change, message) => {
                 self.prepared.remove(&name);
                 self.failed.insert(name.clone(), Failure { change: *change, message, at: Instant::now() });
             }
-            Outcome::RestartRequired(instance, generation, why) => {
+            AttemptOutcome::RestartRequired(instance, generation, why) => {
                 self.restarts.insert(instance, (generation, why));
             }
         }
@@ -226,9 +226,9 @@ impl Attempts {
 }
 
 /// How the attempt for the unit `name` has ended.
-pub struct Finished {
+pub struct FinishedAttempt {
     name: String,
-    outcome: Outcome,
+    outcome: AttemptOutcome,
 }
 
 impl Attempt {
@@ -248,36 +248,36 @@ impl Attempt {
     }
 
     /// Runs the attempt as part of `trace`.
-    pub async fn run<U: Units>(self, units: &U, trace: Option<TraceParent>) -> Finished {
+    pub async fn run<U: HostUnits>(self, units: &U, trace: Option<TraceParent>) -> FinishedAttempt {
         let Self { name, work } = self;
         let outcome = match work {
             Work::Prepare(unit, change, dropped) => tokio::select! {
                 prepared = traced(trace, "prepare", &name, units.prepare(&unit)) => match prepared {
-                    Ok(()) => Outcome::Prepared(unit.runner),
+                    Ok(()) => AttemptOutcome::Prepared(unit.runner),
                     Err(error) => failed(&name, *change, &error),
                 },
-                _ = dropped => Outcome::Cancelled,
+                _ = dropped => AttemptOutcome::Cancelled,
             },
             Work::Change(actions, dropped) => perform(&name, actions, dropped, units, trace).await,
         };
-        Finished { name, outcome }
+        FinishedAttempt { name, outcome }
     }
 }
 
-async fn perform<U: Units>(
+async fn perform<U: HostUnits>(
     name: &str,
     actions: Vec<UnitAction>,
     mut dropped: oneshot::Receiver<()>,
     units: &U,
     trace: Option<TraceParent>,
-) -> Outcome {
+) -> AttemptOutcome {
     for action in actions {
         let is_last = started(std::slice::from_ref(&action)).is_some();
         let UnitAction { change, reason } = action;
         tracing::info!(unit = name, change = change.operation(), ?reason, "changing a unit");
         let performed = tokio::select! {
             biased;
-            _ = &mut dropped, if is_last => return Outcome::Changed,
+            _ = &mut dropped, if is_last => return AttemptOutcome::Changed,
             performed = traced(trace, change.operation(), name, units.perform(&change)) => performed,
         };
         match (performed, change) {
@@ -285,12 +285,12 @@ async fn perform<U: Units>(
             (Err(UnitsError::LiveSwitch { instance, source }), UnitChange::UpdateVm(unit, _)) => {
                 let why = source.to_string();
                 tracing::info!(unit = name, why, "restarting a VM because its guest cannot be updated live");
-                return Outcome::RestartRequired(instance, unit.generation, why);
+                return AttemptOutcome::RestartRequired(instance, unit.generation, why);
             }
             (Err(error), change) => return failed(name, change, &error),
         }
     }
-    Outcome::Changed
+    AttemptOutcome::Changed
 }
 
 /// Runs `work` on a unit, in its own span if there is a trace.
@@ -309,10 +309,10 @@ async fn traced(
     done
 }
 
-fn failed(name: &str, change: UnitChange, error: &UnitsError) -> Outcome {
+fn failed(name: &str, change: UnitChange, error: &UnitsError) -> AttemptOutcome {
     let message = blixard_sys::error_chain(error);
     tracing::error!(unit = name, change = change.operation(), error = message, "cannot change a unit");
-    Outcome::Failed(Box::new(change), message)
+    AttemptOutcome::Failed(Box::new(change), message)
 }
 
 fn group_by_name(actions: Vec<UnitAction>) -> ActionsByName {
@@ -356,7 +356,7 @@ fn has_begun(unit: &VmUnit, observed: &Observed) -> bool {
 fn started(actions: &[UnitAction]) -> Option<(&VmUnit, &UnitChange)> {
     actions.iter().find_map(|action| match &action.change {
         change @ (UnitChange::StartVm(unit, ..) | UnitChange::ReceiveVm(unit, ..)) => Some((unit, change)),
-        change @ UnitChange::UpdateVm(unit, _) if action.reason == Reason::RunnerChanged => Some((unit, change)),
+        change @ UnitChange::UpdateVm(unit, _) if action.reason == ChangeReason::RunnerChanged => Some((unit, change)),
         _ => None,
     })
 }
@@ -383,7 +383,7 @@ mod tests {
     use super::*;
 
     fn stop(instance: &str) -> UnitAction {
-        UnitAction { change: UnitChange::StopVm(instance.parse().unwrap()), reason: Reason::NotPlacedHere }
+        UnitAction { change: UnitChange::StopVm(instance.parse().unwrap()), reason: ChangeReason::NotPlacedHere }
     }
 
     /// Chooses attempts as if no runner were in the Nix store.
@@ -433,7 +433,7 @@ mod tests {
     fn start(runner: &str) -> UnitAction {
         let unit =
             VmUnit::new("web-0".parse().unwrap(), format!("/nix/store/{}-{runner}", "a".repeat(32)).parse().unwrap());
-        UnitAction { change: UnitChange::StartVm(unit, NodeEpoch(1), None), reason: Reason::PlacedHere }
+        UnitAction { change: UnitChange::StartVm(unit, NodeEpoch(1), None), reason: ChangeReason::PlacedHere }
     }
 
     #[test]
@@ -444,7 +444,10 @@ mod tests {
             panic!("expected a prepare step first")
         };
         assert_eq!(attempts.known().fetching, attempts.known().in_progress);
-        attempts.record(Finished { name: "web-0".to_owned(), outcome: Outcome::Prepared(unit.runner.clone()) });
+        attempts.record(FinishedAttempt {
+            name: "web-0".to_owned(),
+            outcome: AttemptOutcome::Prepared(unit.runner.clone()),
+        });
         let chosen = choose(&mut attempts, vec![stop("web-0"), start("new")]);
         assert!(matches!(&chosen[..], [Attempt { work: Work::Change(actions, _), .. }] if actions.len() == 2));
     }
@@ -467,7 +470,7 @@ mod tests {
         assert!(dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Empty));
         assert_eq!(choose(&mut attempts, vec![start("new")]).len(), 1);
         assert!(dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Closed));
-        attempts.record(Finished { name: "web-0".to_owned(), outcome: Outcome::Cancelled });
+        attempts.record(FinishedAttempt { name: "web-0".to_owned(), outcome: AttemptOutcome::Cancelled });
         assert!(attempts.known().in_progress.contains("web-0"), "the other attempt continues");
     }
 
@@ -511,9 +514,9 @@ mod tests {
         let mut attempts = Attempts::default();
         let id = "web-0".parse::<InstanceId>().unwrap();
         let why = "another kernel".to_owned();
-        attempts.record(Finished {
+        attempts.record(FinishedAttempt {
             name: "web-0".to_owned(),
-            outcome: Outcome::RestartRequired(id.clone(), Generation(1), why),
+            outcome: AttemptOutcome::RestartRequired(id.clone(), Generation(1), why),
         });
         let UnitChange::StartVm(unit, ..) = start("new").change else { unreachable!() };
         let mut seen = |phase, actions| {

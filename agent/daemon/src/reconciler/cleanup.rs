@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_host::systemd::{Units, UnitsError};
+use blixard_host::systemd::{HostUnits, UnitsError};
 use blixard_model::types::InstanceId;
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
@@ -30,7 +30,7 @@ pub struct Cleanup<U> {
     permit: Arc<Semaphore>,
 }
 
-impl<U: Units> Cleanup<U> {
+impl<U: HostUnits> Cleanup<U> {
     pub fn new(units: Arc<U>, has_departed: HasDeparted) -> Self {
         let tracked = units.instances_with_files().into_iter().map(|id| (id, None)).collect();
         Self { units, has_departed, tracked, tasks: JoinSet::new(), permit: Arc::new(Semaphore::new(1)) }
@@ -71,13 +71,13 @@ impl<U: Units> Cleanup<U> {
 }
 
 /// Cleans up all instances, on a host that was removed from the cluster and has stopped them.
-pub async fn purge_all<U: Units>(units: &U) {
+pub async fn purge_all<U: HostUnits>(units: &U) {
     for id in units.instances_with_files() {
         units.purge(&id).await.and_then(|()| units.forget(&id)).unwrap_or_else(|error| warn(&id, &error));
     }
 }
 
-async fn purge<U: Units>(
+async fn purge<U: HostUnits>(
     id: InstanceId,
     units: Arc<U>,
     has_departed: HasDeparted,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use blixard_core::reconcile::UnitAction;
 use blixard_host::runner::{Runner, data_directories};
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_model::command::MAX_MESSAGE_CHARS;
 use blixard_model::runner_history::NextUse;
 use blixard_model::types::InstanceId;
@@ -23,7 +23,7 @@ pub struct DataExamination {
 
 impl DataExamination {
     /// Adds to `observed` what is known about these `uses` of data.
-    pub async fn run(units: &impl Units, uses: Vec<NextUse>, observed: &mut Observed) -> Self {
+    pub async fn run(units: &impl HostUnits, uses: Vec<NextUse>, observed: &mut Observed) -> Self {
         observed.runner_histories = units.runner_histories(uses.clone()).await;
 
         let mut unfetched = BTreeSet::new();

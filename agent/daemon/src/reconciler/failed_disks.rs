@@ -11,7 +11,7 @@ use blixard_core::state::State;
 use blixard_host::guest_monitor::file_systems::{FileSystems, PROBE_INTERVAL};
 use blixard_host::guest_monitor::{self, GuestFaults};
 use blixard_host::run_dir::RunDir;
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_host::volumes::{VolumeDir, mounts};
 use blixard_model::command::{AuditAction, Command};
 use blixard_model::refusal::RefusalReason;
@@ -24,7 +24,7 @@ use super::forced_stops::ForcedStops;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the agent stops.
-pub async fn run<U: Units>(handle: Handle, units: Arc<U>, run_dir: RunDir, volumes: VolumeDir, stops: ForcedStops) {
+pub async fn run<U: HostUnits>(handle: Handle, units: Arc<U>, run_dir: RunDir, volumes: VolumeDir, stops: ForcedStops) {
     let resolved = tokio::task::spawn_blocking(move || mounts::resolve(volumes.root())).await;
     let Ok(root) = resolved else { return };
     let node = handle.node();

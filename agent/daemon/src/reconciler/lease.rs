@@ -14,7 +14,7 @@ use blixard_host::fence::FenceClientError;
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::call_fence;
 use blixard_model::command::Command;
-use blixard_model::fence::{self, FenceRequest, FenceStatus, Stage, Suspension, SuspensionPolicy};
+use blixard_model::fence::{self, FenceRequest, FenceStage, FenceStatus, Suspension, SuspensionPolicy};
 use blixard_model::types::{BootTime, Hash, LeaseTerms, Level, NodeEpoch};
 use blixard_sys::boot_time;
 use tokio::sync::watch;
@@ -134,14 +134,14 @@ impl LeaseRenewer {
     /// Performs one step and returns the delay before the next.
     async fn step(&mut self) -> Result<Duration, StepError> {
         let status = self.examine_fence().await?;
-        if let Stage::Unable(unable) = status.stage {
+        if let FenceStage::Unable(unable) = status.stage {
             return Err(StepError::Unable(unable));
         }
 
         let own = self.handle.node();
         let lease = self.handle.read(|state, _| state.nodes().get(&own).map(|node| node.lease)).ok().flatten();
         // The epoch is unknown until this node has its own record, and while its role changes. An armed fence stays armed.
-        if lease.is_none() && !matches!(status.stage, Stage::Armed { .. } | Stage::Suspended { .. }) {
+        if lease.is_none() && !matches!(status.stage, FenceStage::Armed { .. } | FenceStage::Suspended { .. }) {
             return Ok(RETRY_DELAY);
         }
 
@@ -170,7 +170,7 @@ impl LeaseRenewer {
             RenewalStep::Renew { epoch, terms } => {
                 self.limit_suspension(epoch).await?;
                 let renewed = self.renew(epoch, terms, &status.stage).await;
-                if let Stage::Armed { deadline: Some(deadline), .. } = status.stage {
+                if let FenceStage::Armed { deadline: Some(deadline), .. } = status.stage {
                     self.handle.margins().send_modify(|margins| margins.record(boot_time::now(), deadline, terms));
                 }
 
@@ -191,7 +191,7 @@ impl LeaseRenewer {
         let status = status(&self.run_dir).await;
         held.update(status.as_ref(), boot_time::now());
         if let Ok(status) = &status {
-            if !matches!(status.stage, Stage::Armed { .. }) {
+            if !matches!(status.stage, FenceStage::Armed { .. }) {
                 // The fence may have just started, possibly from a different release.
                 held.fence = level(&self.run_dir).await?;
             }
@@ -215,7 +215,7 @@ impl LeaseRenewer {
     }
 
     /// Renews the lease of a fence that was at `stage`, and returns when the request was sent.
-    async fn renew(&mut self, epoch: NodeEpoch, terms: LeaseTerms, stage: &Stage) -> Result<BootTime, StepError> {
+    async fn renew(&mut self, epoch: NodeEpoch, terms: LeaseTerms, stage: &FenceStage) -> Result<BootTime, StepError> {
         let handle = self.handle.clone();
         let sent = boot_time::now();
         self.requests.spawn(async move { Renewal { epoch, sent, result: handle.renew_lease(epoch, terms).await } });
@@ -224,7 +224,7 @@ impl LeaseRenewer {
             return Err(StepError::Renew("the leader has not responded yet".to_owned()));
         };
 
-        let is_suspended = matches!(stage, Stage::Suspended { .. });
+        let is_suspended = matches!(stage, FenceStage::Suspended { .. });
         if let Err(error) = result {
             if is_suspended && matches!(error, LeaseError::Denied(_)) {
                 tracing::warn!(%error, "killing this host's suspended VMs");
@@ -312,9 +312,9 @@ impl HeldLease {
     /// Takes the fence's status, or the reason why there is none.
     fn update(&mut self, status: Result<&FenceStatus, &StepError>, now: BootTime) {
         self.epoch = status.ok().and_then(|status| held_epoch(&status.stage, now));
-        self.is_idle = status.is_ok_and(|status| matches!(status.stage, Stage::Idle { .. }));
+        self.is_idle = status.is_ok_and(|status| matches!(status.stage, FenceStage::Idle { .. }));
         self.no_fence = match status {
-            Ok(FenceStatus { stage: Stage::Unable(unable), .. }) => Some(unable.to_string()),
+            Ok(FenceStatus { stage: FenceStage::Unable(unable), .. }) => Some(unable.to_string()),
             Ok(_) => None,
             Err(StepError::FenceRequest(source)) => Some(blixard_sys::error_chain(source)),
             Err(error) => Some(blixard_sys::error_chain(error)),
@@ -327,9 +327,11 @@ impl HeldLease {
 }
 
 /// The lease counts as held while more than one renewal period remains; the next renewal is due well before that.
-fn held_epoch(stage: &Stage, now: BootTime) -> Option<NodeEpoch> {
+fn held_epoch(stage: &FenceStage, now: BootTime) -> Option<NodeEpoch> {
     match stage {
-        Stage::Armed { epoch, terms, deadline: Some(deadline) } if now.after(terms.renew()) < *deadline => Some(*epoch),
+        FenceStage::Armed { epoch, terms, deadline: Some(deadline) } if now.after(terms.renew()) < *deadline => {
+            Some(*epoch)
+        }
         _ => None,
     }
 }
@@ -357,7 +359,7 @@ mod tests {
         let longest_renewal = LeaseTerms::new(4000, 1000, 2000, 7000).expect("the terms are valid");
         for terms in [shortest, longest_renewal, LeaseTerms::FAST, LeaseTerms::DEFAULT, LeaseTerms::RELAXED] {
             let sent = BootTime(9_000_000_000);
-            let armed = |deadline| Stage::Armed { epoch: NodeEpoch(3), terms, deadline };
+            let armed = |deadline| FenceStage::Armed { epoch: NodeEpoch(3), terms, deadline };
             let epoch = |deadline, now| held_epoch(&armed(deadline), now);
             let deadline = sent.after(terms.lease());
             let late = terms.lease().saturating_sub(terms.renew());

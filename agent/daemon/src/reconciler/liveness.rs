@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_host::health::{Suppressed, Verdicts};
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_model::types::{ExitCause, Failover, InstanceId, NodeName, RestartPolicy};
 use blixard_model::unit::{Observed, UnitPhase, VmUnit};
 use blixard_proto::api::Problem;
@@ -29,7 +29,7 @@ impl LivenessRestarts {
     }
 
     /// Kills the dead VMs, and marks them in `observed`. Their units restart them.
-    pub(super) fn enforce<U: Units>(&mut self, verdicts: Verdicts, observed: &mut Observed, units: &Arc<U>) {
+    pub(super) fn enforce<U: HostUnits>(&mut self, verdicts: Verdicts, observed: &mut Observed, units: &Arc<U>) {
         self.killed.retain(|id, _| is_recovering(id, observed));
 
         for (id, why) in verdicts.dead {
@@ -68,7 +68,7 @@ fn is_recovering(id: &InstanceId, observed: &Observed) -> bool {
 }
 
 /// Kills a VM, so that its unit restarts it.
-async fn kill<U: Units>(units: Arc<U>, unit: VmUnit) {
+async fn kill<U: HostUnits>(units: Arc<U>, unit: VmUnit) {
     // An exit with a cause counts towards a crash loop, but it would end a VM that is restarted without one.
     let killed = if unit.failover == Failover::Automatic && unit.restart == RestartPolicy::Never {
         units.kill(&unit).await

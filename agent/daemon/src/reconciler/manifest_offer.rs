@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use super::manifest_number::ManifestNumberFile;
 use crate::amendment::Amendments;
-use crate::api::Service;
+use crate::api::ApiService;
 use crate::author_note::AuthorNote;
 use crate::config::{Config, ManifestFile};
 use crate::manifest_upload::{EncodedManifest, Submission};
@@ -68,7 +68,7 @@ type Failure = Box<dyn Error + Send + Sync>;
 /// What a host offers its manifest with.
 pub struct Offer {
     pub handle: Handle,
-    pub api: Service,
+    pub api: ApiService,
     pub config: Config,
 }
 

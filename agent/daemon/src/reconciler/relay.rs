@@ -8,12 +8,12 @@ use std::time::Duration;
 use blixard_cluster::server::Handle;
 use blixard_core::reconcile;
 use blixard_core::state::State;
-use blixard_host::relay::{self, OrdersFile, ReplicationStatus, Request};
+use blixard_host::relay::{self, ControlRequest, OrdersFile, ReplicationStatus};
 use blixard_host::run_dir::{self, FileError, RunDir};
 use blixard_host::volumes::VolumeDir;
 use blixard_model::command::Command;
-use blixard_model::migration::{self, Step};
-use blixard_model::replication::{self, CopyReport, Order};
+use blixard_model::migration::{self, MigrationStep};
+use blixard_model::replication::{self, CopyReport, ReplicationOrder};
 use blixard_model::types::{Attempt, Hash, InstanceId};
 use blixard_sys::{boot_time, error_chain};
 use futures_util::future::join_all;
@@ -83,7 +83,7 @@ impl RelayLink {
             let is_sending = |state: &State| {
                 reconcile::migration_orders(self.handle.node(), state)
                     .values()
-                    .any(|order| matches!(order.step, Step::Send { .. }))
+                    .any(|order| matches!(order.step, MigrationStep::Send { .. }))
             };
             match self.handle.read(|state, _| is_sending(state)) {
                 Ok(true) => tokio::time::sleep(QUORUM_INTERVAL).await,
@@ -166,7 +166,7 @@ impl RelayLink {
             };
         }
         let mut socket = UnixStream::connect(self.run_dir.relay_socket()).await?;
-        socket.write_all((serde_json::to_string(&Request::Watch)? + "\n\n").as_bytes()).await?;
+        socket.write_all((serde_json::to_string(&ControlRequest::Watch)? + "\n\n").as_bytes()).await?;
         Ok(socket)
     }
 
@@ -194,8 +194,8 @@ impl RelayLink {
         for (instance, status) in blixard_host::migration::statuses(&self.run_dir) {
             let Some(order) = file.migrations.get(&instance) else { continue };
             let Some((attempt, mut report)) = status.report else { continue };
-            if report == migration::Report::Received && status.is_mirrored {
-                report = migration::Report::ReceivedMirrored;
+            if report == migration::MigrationReport::Received && status.is_mirrored {
+                report = migration::MigrationReport::ReceivedMirrored;
             }
             if order.awaits(attempt, &report) {
                 reports.push(Command::ReportMigration { node: self.handle.node(), instance, attempt, report });
@@ -233,11 +233,11 @@ fn copy_report(status: ReplicationStatus) -> Option<(Attempt, CopyReport)> {
 }
 
 /// Returns whether a report concerns the ordered attempt and is not recorded yet. The relay may lag behind its orders.
-fn is_news(order: &Order, attempt: Attempt, report: &CopyReport) -> bool {
+fn is_news(order: &ReplicationOrder, attempt: Attempt, report: &CopyReport) -> bool {
     use replication::CopyState::{OutOfSync, Sealed};
     match (order, report) {
-        (Order::Install { attempt: ordered, .. }, CopyReport::Installed) => *ordered == attempt,
-        (Order::Primary(order), _) => order.with_successor().any(|order| match report {
+        (ReplicationOrder::Install { attempt: ordered, .. }, CopyReport::Installed) => *ordered == attempt,
+        (ReplicationOrder::Primary(order), _) => order.with_successor().any(|order| match report {
             _ if order.attempt != attempt => false,
             CopyReport::InSync => !order.copy.is_current(),
             CopyReport::Precopied => order.copy == OutOfSync,
@@ -245,7 +245,7 @@ fn is_news(order: &Order, attempt: Attempt, report: &CopyReport) -> bool {
             CopyReport::Faulty(is_faulty) => order.copy.is_behind() && order.is_faulty != *is_faulty,
             _ => matches!(report, CopyReport::Invalidate | CopyReport::Reopen),
         }),
-        (Order::Standby(order), _) if order.attempt == attempt => match report {
+        (ReplicationOrder::Standby(order), _) if order.attempt == attempt => match report {
             CopyReport::Sealed => order.copy != Sealed,
             CopyReport::Holds(complete_at) => !order.copy.is_current() && order.complete_at != *complete_at,
             _ => *report == CopyReport::Invalidate,

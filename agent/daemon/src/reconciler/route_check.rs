@@ -10,7 +10,7 @@ use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{Freshness, ProviderRoute, StatusRequest};
 use tokio::sync::watch;
 
-use crate::api::{ApiRouter, Service};
+use crate::api::{ApiRouter, ApiService};
 
 /// The caller has checked the quorum, and that result must not get old.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,7 +22,7 @@ pub struct RouteCheck {
 }
 
 impl RouteCheck {
-    pub fn new(api: &Service, own_routes: watch::Receiver<Vec<ProviderRoute>>) -> Self {
+    pub fn new(api: &ApiService, own_routes: watch::Receiver<Vec<ProviderRoute>>) -> Self {
         Self { api: api.client(), own_routes }
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_model::command::{Command, SavedFiles};
 use blixard_model::types::InstanceId;
 use blixard_model::unit::{Observed, UnitPhase};
@@ -13,7 +13,7 @@ use blixard_model::unit::{Observed, UnitPhase};
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Stages exactly the cluster's saved files for the instances placed on this host.
-pub fn stage<U: Units>(handle: &Handle, units: &U) {
+pub fn stage<U: HostUnits>(handle: &Handle, units: &U) {
     let given = handle.read(|state, _| {
         let placed = state.placed_on(handle.node()).map(|id| (id, state.saved_files().get(id)));
         let others = placed.filter(|(id, saved)| !units.has_files(id, saved.map(|saved| saved.number)));
@@ -27,7 +27,7 @@ pub fn stage<U: Units>(handle: &Handle, units: &U) {
 }
 
 /// Passes the saves of running guests on to the units that are about to replace them.
-pub fn pass_on<U: Units>(handle: &Handle, units: &U, observed: &Observed) {
+pub fn pass_on<U: HostUnits>(handle: &Handle, units: &U, observed: &Observed) {
     let successors = handle.read(|state, _| {
         let running = observed.vms.iter().filter(|(_, vm)| vm.phase == UnitPhase::Running);
         let successors = running.filter(|(id, _)| !observed.holds.contains_key(*id)).filter_map(|(id, vm)| {
@@ -45,7 +45,7 @@ pub fn pass_on<U: Units>(handle: &Handle, units: &U, observed: &Observed) {
 }
 
 /// Uploads the saves of local guests periodically until the agent stops.
-pub async fn upload_periodically<U: Units>(handle: Handle, units: Arc<U>) {
+pub async fn upload_periodically<U: HostUnits>(handle: Handle, units: Arc<U>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(placed) = handle.read(|state, _| state.placed_on(handle.node()).cloned().collect::<Vec<_>>()) else {
@@ -56,7 +56,7 @@ pub async fn upload_periodically<U: Units>(handle: Handle, units: Arc<U>) {
 }
 
 /// Sends the new saves of `guests` to the cluster.
-pub async fn upload<U: Units>(handle: &Handle, units: &Arc<U>, guests: &[InstanceId]) {
+pub async fn upload<U: HostUnits>(handle: &Handle, units: &Arc<U>, guests: &[InstanceId]) {
     if guests.is_empty() {
         return;
     }
@@ -83,11 +83,11 @@ pub async fn upload<U: Units>(handle: &Handle, units: &Arc<U>, guests: &[Instanc
 /// Returns whether a stopped guest has a save that is not in this node's state yet.
 ///
 /// The stop must not be reported until it is: the cluster accepts saves only while the instance is placed here.
-pub fn is_pending<U: Units>(handle: &Handle, units: &U, id: &InstanceId) -> bool {
+pub fn is_pending<U: HostUnits>(handle: &Handle, units: &U, id: &InstanceId) -> bool {
     newer_save(handle, units, id).is_some()
 }
 
-fn newer_save<U: Units>(handle: &Handle, units: &U, id: &InstanceId) -> Option<SavedFiles> {
+fn newer_save<U: HostUnits>(handle: &Handle, units: &U, id: &InstanceId) -> Option<SavedFiles> {
     let known = handle.read(|state, _| state.saved_files().get(id).map_or(0, |saved| saved.number));
     units.saved_files(id, known.ok()?)
 }

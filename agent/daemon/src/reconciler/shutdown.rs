@@ -6,7 +6,7 @@ use std::time::Duration;
 use blixard_cluster::server::Handle;
 use blixard_core::state::{Shutdown, ShutdownPhase, State};
 use blixard_host::run_dir::{self, RunDir};
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_model::types::{Hash, NodeId};
 use blixard_model::unit::VmUnit;
 use blixard_sys::error_chain;
@@ -19,7 +19,7 @@ const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Runs until the node stops. `boot` identifies the host's current boot.
 ///
 /// A host that knows of a shutdown needs no quorum to power off, because its battery may be running out.
-pub async fn run<U: Units>(handle: Handle, units: Arc<U>, run_dir: RunDir, boot: Hash) {
+pub async fn run<U: HostUnits>(handle: Handle, units: Arc<U>, run_dir: RunDir, boot: Hash) {
     let mut changes = handle.assignments();
     let read_order = || {
         let order = handle.read(|state, _| state.shutdown_of(handle.node(), boot).map(|it| (it.began, delay(it))));
@@ -53,7 +53,7 @@ fn delay(shutdown: &Shutdown) -> Duration {
     }
 }
 
-async fn power_off<U: Units>(handle: &Handle, units: &U, run_dir: &RunDir) {
+async fn power_off<U: HostUnits>(handle: &Handle, units: &U, run_dir: &RunDir) {
     tracing::warn!("powering this host off for the cluster's shutdown");
     // systemd would wait for their stop timeouts.
     for unit in handle.read(|state, _| stopping_units(state, handle.node())).unwrap_or_default() {

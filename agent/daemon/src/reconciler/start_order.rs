@@ -124,7 +124,7 @@ fn started(action: &UnitAction) -> Option<&InstanceId> {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::reconcile::Reason;
+    use blixard_core::reconcile::ChangeReason;
     use blixard_model::types::NodeEpoch;
     use blixard_model::unit::VmUnit;
 
@@ -134,7 +134,7 @@ mod tests {
     fn released(order: &mut StartOrder, wanted: &[&str], attempts: &KnownAttempts, now: Instant) -> Vec<String> {
         let start = |name: &&str| {
             let unit = VmUnit::new(name.parse().unwrap(), format!("/nix/store/{}-vm", "a".repeat(32)).parse().unwrap());
-            UnitAction { change: UnitChange::StartVm(unit, NodeEpoch(1), None), reason: Reason::PlacedHere }
+            UnitAction { change: UnitChange::StartVm(unit, NodeEpoch(1), None), reason: ChangeReason::PlacedHere }
         };
         let mut actions = wanted.iter().map(start).collect();
         let priority_of = |id: &InstanceId| id.replica.to_string().parse().unwrap();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_model::types::{ExitCause, InstanceId};
 use blixard_model::unit::{Observed, SLOW_START, VmUnit};
 
@@ -34,7 +34,7 @@ impl StartTimer {
 impl StartTimers {
     /// Updates the timers from the result of [`starting`](blixard_core::reconcile::starting): marks slow starts in
     /// `observed`, and kills guests that have exceeded their timeouts.
-    pub fn enforce<U: Units>(
+    pub fn enforce<U: HostUnits>(
         &mut self,
         starting: BTreeMap<InstanceId, Option<Duration>>,
         observed: &mut Observed,

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use blixard_core::reconcile::{Reason, UnitAction};
+use blixard_core::reconcile::{ChangeReason, UnitAction};
 use blixard_model::service::{CONFIRMATION_TIMEOUT, StopDelay};
 use blixard_model::types::InstanceId;
 use blixard_model::unit::{Observed, UnitChange, UnitPhase};
@@ -68,7 +68,7 @@ fn interrupted(action: &UnitAction) -> Option<&InstanceId> {
     match &action.change {
         UnitChange::StopVm(id) => Some(id),
         UnitChange::StartVm(unit, ..) => Some(&unit.instance),
-        UnitChange::UpdateVm(unit, _) if action.reason == Reason::RunnerChanged => Some(&unit.instance),
+        UnitChange::UpdateVm(unit, _) if action.reason == ChangeReason::RunnerChanged => Some(&unit.instance),
         _ => None,
     }
 }
@@ -88,7 +88,7 @@ mod tests {
         let mut delays = StopDelays::default();
         (0..99).find(|second| {
             let mut actions =
-                vec![UnitAction { change: UnitChange::StopVm(id.clone()), reason: Reason::NotPlacedHere }];
+                vec![UnitAction { change: UnitChange::StopVm(id.clone()), reason: ChangeReason::NotPlacedHere }];
             let delay = StopDelay { is_confirmed: is_confirmed(*second), leave_seconds: 10 };
             delays.hold_back(
                 &mut actions,

@@ -14,7 +14,7 @@ use blixard_sys::{boot_time, error_chain};
 use tokio::sync::watch;
 
 use super::lease::HeldLease;
-use crate::api::Service;
+use crate::api::ApiService;
 use crate::api::handlers::host_reports::MAX_ENTRIES;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ pub(super) fn prepare_resume(suspension: &Suspension, run_dir: &RunDir) {
 }
 
 /// Shows in this host's API, which needs no quorum, that the fence has suspended or killed the instances.
-pub async fn show(mut held: watch::Receiver<HeldLease>, api: Service) {
+pub async fn show(mut held: watch::Receiver<HeldLease>, api: ApiService) {
     let mut shown = None;
     let mut has_had_lease = false;
     loop {

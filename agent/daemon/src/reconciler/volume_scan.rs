@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use blixard_host::systemd::{Units, UnitsError};
+use blixard_host::systemd::{HostUnits, UnitsError};
 use blixard_model::command::VolumeDirectory;
 
 use crate::disk_task::DiskTask;
@@ -25,7 +25,7 @@ pub struct VolumeScanner<U> {
     task: DiskTask<Result<Vec<VolumeDirectory>, UnitsError>>,
 }
 
-impl<U: Units> VolumeScanner<U> {
+impl<U: HostUnits> VolumeScanner<U> {
     pub fn new(units: Arc<U>) -> Self {
         Self {
             units,

@@ -21,12 +21,12 @@ const CURRENT_STEPS: u64 = 3;
 
 /// What a series of samples describes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Source {
+pub enum SampleSource {
     Host,
     Instance(InstanceId),
 }
 
-impl Source {
+impl SampleSource {
     /// Returns the name of the instance, or an empty string for the host.
     pub fn instance_name(&self) -> String {
         match self {
@@ -55,7 +55,7 @@ impl History {
         Self { detailed: config.node.run_dir.join("usage"), coarse: config.node.data_dir.join("usage") }
     }
 
-    pub(super) fn append(&self, source: &Source, sample: &UsageSample) -> io::Result<()> {
+    pub(super) fn append(&self, source: &SampleSource, sample: &UsageSample) -> io::Result<()> {
         DETAILED.write(&self.detailed.join(source.file_name()), sample)
     }
 
@@ -79,7 +79,7 @@ impl History {
     }
 
     /// Returns the samples of `range`, oldest first. Those from the future, after a jump of the clock, are left out.
-    pub fn read(&self, source: &Source, range: UsageRange, now: u64) -> Vec<UsageSample> {
+    pub fn read(&self, source: &SampleSource, range: UsageRange, now: u64) -> Vec<UsageSample> {
         let detailed = |from| DETAILED.read(&self.detailed.join(source.file_name()), from..now);
         let coarse = |times| COARSE.read(&self.coarse.join(source.file_name()), times);
         match range {
@@ -121,7 +121,7 @@ mod tests {
     const MINUTE_MS: u64 = 60_000;
 
     /// Returns a history with twelve minutes of an instance, in which minute N has N busy CPUs, and when it starts.
-    fn recorded(dir: &Path, source: &Source) -> (History, u64) {
+    fn recorded(dir: &Path, source: &SampleSource) -> (History, u64) {
         let history = History { detailed: dir.join("run"), coarse: dir.join("data") };
         let start = COARSE.start_of(blixard_cluster::server::now().0);
         for step in 0..72_u8 {
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn each_range_has_its_resolution_and_a_reboot_keeps_the_coarse_samples() {
         let dir = tempfile::tempdir().unwrap();
-        let web = Source::Instance("web-0".parse().unwrap());
+        let web = SampleSource::Instance("web-0".parse().unwrap());
         let (history, start) = recorded(dir.path(), &web);
         let now = start + 12 * MINUTE_MS;
         let cpus =
@@ -163,7 +163,7 @@ mod tests {
         assert_eq!(cpus(UsageRange::Week, now), [2.0, 7.0, 10.5]);
         assert!(cpus(UsageRange::Now, now + MINUTE_MS).is_empty(), "an old sample is not current");
         assert!(cpus(UsageRange::Week, start).is_empty(), "the clock has jumped back");
-        assert!(history.read(&Source::Host, UsageRange::Week, now).is_empty());
+        assert!(history.read(&SampleSource::Host, UsageRange::Week, now).is_empty());
         fs::remove_dir_all(&history.detailed).unwrap();
         assert_eq!(cpus(UsageRange::Hour, now), [2.0, 7.0]);
     }
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn the_files_of_a_departed_instance_are_removed_once_they_have_expired() {
         let dir = tempfile::tempdir().unwrap();
-        let (history, start) = recorded(dir.path(), &Source::Instance("web-0".parse().unwrap()));
+        let (history, start) = recorded(dir.path(), &SampleSource::Instance("web-0".parse().unwrap()));
         let left_after = |days: u64| {
             history.remove_expired(start + days * DAY_MS).unwrap();
             [&history.detailed, &history.coarse].map(|directory| files(directory).count())

@@ -6,7 +6,7 @@ use blixard_model::types::InstanceId;
 use blixard_model::unit::{DiskIo, HostUsage, Pressure, Usage};
 use blixard_proto::api::UsageSample;
 
-use super::history::{DETAILED, Source};
+use super::history::{DETAILED, SampleSource};
 
 /// QEMU's counters are read on a schedule of their own. Until the next reading, their last rates apply for this long.
 const MAX_DISK_AGE_NS: u64 = 30_000_000_000;
@@ -19,7 +19,7 @@ struct Reading {
 
 /// The previous reading of each source, and the sample that ended with it.
 #[derive(Default)]
-pub struct Rates(BTreeMap<Source, (Reading, UsageSample)>);
+pub struct Rates(BTreeMap<SampleSource, (Reading, UsageSample)>);
 
 impl Rates {
     /// Returns a sample that starts `at` for each source that also had a previous reading.
@@ -28,7 +28,7 @@ impl Rates {
         host: &HostUsage,
         instances: impl Iterator<Item = (InstanceId, Usage)>,
         at: u64,
-    ) -> Vec<(Source, UsageSample)> {
+    ) -> Vec<(SampleSource, UsageSample)> {
         let own = Usage {
             memory_bytes: Some(host.memory_bytes.saturating_sub(host.free_memory_bytes)),
             cpu_ns: Some(host.busy_ns),
@@ -39,10 +39,10 @@ impl Rates {
             ..Usage::default()
         };
         let running = instances.filter(|(_, counters)| counters.cpu_ns.is_some());
-        let instances = running.map(|(instance, counters)| (Source::Instance(instance), counters));
+        let instances = running.map(|(instance, counters)| (SampleSource::Instance(instance), counters));
         let previous = std::mem::take(&mut self.0);
         let mut samples = Vec::new();
-        for (source, counters) in std::iter::once((Source::Host, own)).chain(instances) {
+        for (source, counters) in std::iter::once((SampleSource::Host, own)).chain(instances) {
             let reading = Reading { at_ns: host.at_ns, counters };
             let sample = previous.get(&source).map(|(before, last)| sample(before, &reading, last, at));
             samples.extend(sample.map(|sample| (source.clone(), sample)));
@@ -146,7 +146,7 @@ mod tests {
         };
         let host = HostUsage { at_ns: second * SECOND_NS, ..HostUsage::default() };
         let samples = rates.next(&host, [("db-0".parse().unwrap(), counters)].into_iter(), 0);
-        let (_, sample) = samples.into_iter().find(|(source, _)| *source != Source::Host)?;
+        let (_, sample) = samples.into_iter().find(|(source, _)| *source != SampleSource::Host)?;
         Some([sample.cpus, sample.written_bytes_per_second])
     }
 

@@ -23,11 +23,11 @@ pub fn runners(record: &JobRecord) -> Vec<StorePath> {
 }
 
 /// The memory that is left for copies.
-pub struct Budget {
+pub struct MemoryBudget {
     spare_mib: u64,
 }
 
-impl Budget {
+impl MemoryBudget {
     /// Charges the jobs that are running or `is_starting`, oldest first. Returns those that no longer fit.
     pub fn charge<'a>(
         spare_mib: u64,
@@ -81,7 +81,7 @@ mod tests {
             job(JobState::Queued, 200, 0),
             job(JobState::Running, 100, 0),
         ];
-        let charge = |spare_mib| Budget::charge(spare_mib, &jobs.each_ref(), |id| *id == jobs[2].id);
+        let charge = |spare_mib| MemoryBudget::charge(spare_mib, &jobs.each_ref(), |id| *id == jobs[2].id);
         assert!(charge(600).1.is_empty());
         assert_eq!(charge(599).1, [&jobs[3].id]);
         assert_eq!(charge(99).1, [&jobs[1].id, &jobs[2].id, &jobs[3].id]);

@@ -6,7 +6,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::InstanceState;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Retry {
+pub enum JobRetry {
     Here,
     /// A start or stop is in progress, and would interrupt the backup again.
     Later,
@@ -14,7 +14,7 @@ pub enum Retry {
     On(String),
 }
 
-impl Retry {
+impl JobRetry {
     /// Decides for a job on the host `own`. An instance that is no longer declared has left its volumes there.
     pub fn of(instance: Option<&proto::Instance>, own: &str) -> Self {
         let Some(instance) = instance else { return Self::Here };
@@ -59,17 +59,17 @@ mod tests {
     #[test]
     fn an_interrupted_backup_waits_for_a_restart_and_follows_a_move() {
         for (shown, expected) in [
-            (instance(InstanceState::Stopping, "alpha"), Retry::Later),
-            (instance(InstanceState::Starting, "alpha"), Retry::Later),
-            (instance(InstanceState::Running, "alpha"), Retry::Here),
-            (instance(InstanceState::Pending, "alpha"), Retry::Here),
-            (instance(InstanceState::Running, ""), Retry::Here),
-            (proto::Instance { installing_copy: true, ..instance(InstanceState::Running, "beta") }, Retry::Later),
-            (instance(InstanceState::Starting, "beta"), Retry::On("beta".to_owned())),
+            (instance(InstanceState::Stopping, "alpha"), JobRetry::Later),
+            (instance(InstanceState::Starting, "alpha"), JobRetry::Later),
+            (instance(InstanceState::Running, "alpha"), JobRetry::Here),
+            (instance(InstanceState::Pending, "alpha"), JobRetry::Here),
+            (instance(InstanceState::Running, ""), JobRetry::Here),
+            (proto::Instance { installing_copy: true, ..instance(InstanceState::Running, "beta") }, JobRetry::Later),
+            (instance(InstanceState::Starting, "beta"), JobRetry::On("beta".to_owned())),
         ] {
-            assert_eq!(Retry::of(Some(&shown), "alpha"), expected, "{shown:?}");
+            assert_eq!(JobRetry::of(Some(&shown), "alpha"), expected, "{shown:?}");
         }
-        assert_eq!(Retry::of(None, "alpha"), Retry::Here);
+        assert_eq!(JobRetry::of(None, "alpha"), JobRetry::Here);
     }
 
     #[test]

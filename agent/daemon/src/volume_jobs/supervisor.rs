@@ -7,7 +7,7 @@ use std::time::Duration;
 use blixard_cluster::server::{Handle, ProposeError};
 use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::run_dir::{FileError, RunDir};
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_host::trial::TrialName;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::TargetKind;
@@ -19,7 +19,7 @@ use blixard_sys::{ErrorText, boot_time, error_chain};
 use tokio::task::JoinSet;
 
 use super::events::JobEvents;
-use super::memory::{self, Budget};
+use super::memory::{self, MemoryBudget};
 use super::{JobDir, JobId, JobRecord, ObservedJob, StopRequest, queued_backups};
 use crate::config::Config;
 
@@ -37,7 +37,7 @@ pub struct Supervisor<U> {
     start_counts: BTreeMap<JobId, u32>,
 }
 
-impl<U: Units> Supervisor<U> {
+impl<U: HostUnits> Supervisor<U> {
     pub fn new(units: Arc<U>, config: &Config) -> Self {
         let jobs = JobDir::new(&RunDir::new(&config.node.run_dir));
         Self {
@@ -93,8 +93,8 @@ impl<U: Units> Supervisor<U> {
     }
 
     /// Ends the test copies that do not fit into `spare_mib`, and returns what is left for new ones.
-    fn evict_test_copies(&self, spare_mib: u64, unfinished: &[&ObservedJob]) -> Budget {
-        let (budget, evicted) = Budget::charge(spare_mib, unfinished, |id| self.starting.contains(id));
+    fn evict_test_copies(&self, spare_mib: u64, unfinished: &[&ObservedJob]) -> MemoryBudget {
+        let (budget, evicted) = MemoryBudget::charge(spare_mib, unfinished, |id| self.starting.contains(id));
         for id in evicted {
             let request = StopRequest::Abort("the copy was ended, because an instance needs its memory".to_owned());
             if let Err(error) = self.jobs.stop(id, &request) {
@@ -111,7 +111,7 @@ impl<U: Units> Supervisor<U> {
         job: &ObservedJob,
         unfinished: &[&ObservedJob],
         departed: &BTreeSet<JobId>,
-        budget: &mut Budget,
+        budget: &mut MemoryBudget,
     ) -> bool {
         if self.jobs.stop_request(&job.id).is_some() {
             self.give_up(&job.id, JobState::Cancelled, ErrorText::of(&Cancelled));
@@ -174,7 +174,7 @@ impl<U: Units> Supervisor<U> {
 }
 
 async fn start_unit(
-    units: &impl Units,
+    units: &impl HostUnits,
     id: &JobId,
     target: Option<TargetKind>,
     runners: &[StorePath],

@@ -17,7 +17,7 @@ use crate::vm_start::start_vm;
 /// A web UI action. None abandons volumes; that requires the CLI.
 #[derive(Deserialize)]
 #[serde(tag = "action", rename_all = "kebab-case")]
-pub(super) enum Action {
+pub(super) enum WebAction {
     Cordon {
         host: String,
     },
@@ -76,58 +76,58 @@ pub(super) enum Action {
 /// Responds once the cluster has accepted the action. The web UI sees its effect through live updates.
 pub(super) async fn act(
     Extension(api): Extension<AuthenticatedApi>,
-    Json(action): Json<Action>,
+    Json(action): Json<WebAction>,
 ) -> Result<(), WebError> {
     Ok(match action {
-        Action::Cordon { host } => set(&api, host, Availability::Cordoned, None).await,
-        Action::Drain { host, down_vms } => set(&api, host, Availability::Draining, down_vms).await,
-        Action::Uncordon { host } => set(&api, host, Availability::Active, None).await,
-        Action::Reboot { host, down_vms } => api.client().begin_reboots(reboot(host, down_vms)).await.map(drop),
-        Action::CancelReboot => api.client().end_reboots(proto::EndRebootsRequest {}).await.map(drop),
-        Action::ConfirmDead { host } => api.client().confirm_dead(confirm_dead(host)).await.map(drop),
-        Action::Restart { instance } => {
+        WebAction::Cordon { host } => set(&api, host, Availability::Cordoned, None).await,
+        WebAction::Drain { host, down_vms } => set(&api, host, Availability::Draining, down_vms).await,
+        WebAction::Uncordon { host } => set(&api, host, Availability::Active, None).await,
+        WebAction::Reboot { host, down_vms } => api.client().begin_reboots(reboot(host, down_vms)).await.map(drop),
+        WebAction::CancelReboot => api.client().end_reboots(proto::EndRebootsRequest {}).await.map(drop),
+        WebAction::ConfirmDead { host } => api.client().confirm_dead(confirm_dead(host)).await.map(drop),
+        WebAction::Restart { instance } => {
             api.client().restart_instance(proto::RestartInstanceRequest { instance, ..<_>::default() }).await.map(drop)
         }
-        Action::Move { instance, to } => move_instance(&api, instance, to).await,
-        Action::Start { vm } => start_vm(&api.client(), &vm).await,
-        Action::Stop { vm } => api.client().set_vm_running(stop(vm)).await.map(drop),
-        Action::ForceOff { vm } => force_off(&api, vm).await,
-        Action::Update { vm } => {
+        WebAction::Move { instance, to } => move_instance(&api, instance, to).await,
+        WebAction::Start { vm } => start_vm(&api.client(), &vm).await,
+        WebAction::Stop { vm } => api.client().set_vm_running(stop(vm)).await.map(drop),
+        WebAction::ForceOff { vm } => force_off(&api, vm).await,
+        WebAction::Update { vm } => {
             api.client().steer_rollout(proto::SteerRolloutRequest { vm, back: false }).await.map(drop)
         }
-        Action::RollBack { vm } => {
+        WebAction::RollBack { vm } => {
             api.client().steer_rollout(proto::SteerRolloutRequest { vm, back: true }).await.map(drop)
         }
-        Action::Snapshot(point) => volumes::start(&api, point.job(VolumeOperation::Snapshot)).await.map(drop),
-        Action::Backup(point) => volumes::start(&api, point.job(VolumeOperation::Backup)).await.map(drop),
-        Action::Verify(point) => volumes::start(&api, point.job(VolumeOperation::Verify)).await.map(drop),
-        Action::Restore(point) => volumes::start(&api, point.restore()).await.map(drop),
-        Action::DeleteSnapshot(point) => {
+        WebAction::Snapshot(point) => volumes::start(&api, point.job(VolumeOperation::Snapshot)).await.map(drop),
+        WebAction::Backup(point) => volumes::start(&api, point.job(VolumeOperation::Backup)).await.map(drop),
+        WebAction::Verify(point) => volumes::start(&api, point.job(VolumeOperation::Verify)).await.map(drop),
+        WebAction::Restore(point) => volumes::start(&api, point.restore()).await.map(drop),
+        WebAction::DeleteSnapshot(point) => {
             volumes::start(&api, point.job(VolumeOperation::DeleteSnapshot)).await.map(drop)
         }
-        Action::CancelJob { host, id } => {
+        WebAction::CancelJob { host, id } => {
             api.client().cancel_volume_job(proto::VolumeJobRef { host, id }).await.map(drop)
         }
-        Action::CancelTask { task } => api.client().cancel_task(proto::CancelTaskRequest { task }).await.map(drop),
+        WebAction::CancelTask { task } => api.client().cancel_task(proto::CancelTaskRequest { task }).await.map(drop),
     }?)
 }
 
 /// Responds with the plan of an action, as the CLI shows it.
 pub(super) async fn plan(
     Extension(api): Extension<AuthenticatedApi>,
-    Json(action): Json<Action>,
+    Json(action): Json<WebAction>,
 ) -> Result<Json<proto::OperationPlan>, WebError> {
     let operation = match action {
-        Action::Drain { host, .. } => Operation::SetAvailability(set_availability(host, Availability::Draining)),
-        Action::Move { instance, to } => {
+        WebAction::Drain { host, .. } => Operation::SetAvailability(set_availability(host, Availability::Draining)),
+        WebAction::Move { instance, to } => {
             let request = proto::MoveRequest { instance, to, ..proto::MoveRequest::default() };
             wait_for_volumes(&api, &request).await;
             Operation::Move(request)
         }
-        Action::Reboot { host, .. } => Operation::BeginReboots(reboot(host, None)),
-        Action::ConfirmDead { host } => Operation::ConfirmDead(confirm_dead(host)),
-        Action::Stop { vm } | Action::ForceOff { vm } => Operation::SetVmRunning(stop(vm)),
-        Action::Restore(point) => return Ok(Json(volumes::plan(&api, &point.restore()).await?)),
+        WebAction::Reboot { host, .. } => Operation::BeginReboots(reboot(host, None)),
+        WebAction::ConfirmDead { host } => Operation::ConfirmDead(confirm_dead(host)),
+        WebAction::Stop { vm } | WebAction::ForceOff { vm } => Operation::SetVmRunning(stop(vm)),
+        WebAction::Restore(point) => return Ok(Json(volumes::plan(&api, &point.restore()).await?)),
         _ => return Err(Status::invalid_argument("this action has no plan").into()),
     };
     let request = proto::PlanOperationRequest { operation: Some(operation) };
@@ -200,6 +200,6 @@ mod tests {
     #[test]
     fn the_cancellation_of_a_reboot_ignores_the_fields_that_every_dialog_sends() {
         let sent = r#"{"action": "cancel-reboot", "to": "", "host": "beta"}"#;
-        assert!(matches!(serde_json::from_str::<Action>(sent), Ok(Action::CancelReboot)));
+        assert!(matches!(serde_json::from_str::<WebAction>(sent), Ok(WebAction::CancelReboot)));
     }
 }

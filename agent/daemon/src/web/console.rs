@@ -22,7 +22,7 @@ use tonic::Status;
 use super::WebError;
 use super::json_lines::UNBUFFERED;
 use crate::api::AuthenticatedApi;
-use crate::api::handlers::attach::Console;
+use crate::api::handlers::attach::ConsoleTarget;
 
 /// The input channel of each open console, by a random id known only to the client that opened it.
 #[derive(Clone, Default)]
@@ -41,7 +41,7 @@ pub(super) async fn open_serial(
     Extension(api): Extension<AuthenticatedApi>,
     Path(instance): Path<String>,
 ) -> Result<Response, WebError> {
-    open(&consoles, &api, instance, Console::Serial).await
+    open(&consoles, &api, instance, ConsoleTarget::Serial).await
 }
 
 pub(super) async fn open_graphical(
@@ -49,21 +49,21 @@ pub(super) async fn open_graphical(
     Extension(api): Extension<AuthenticatedApi>,
     Path(instance): Path<String>,
 ) -> Result<Response, WebError> {
-    open(&consoles, &api, instance, Console::Graphical).await
+    open(&consoles, &api, instance, ConsoleTarget::Graphical).await
 }
 
 async fn open(
     consoles: &Consoles,
     api: &AuthenticatedApi,
     instance: String,
-    console: Console,
+    console: ConsoleTarget,
 ) -> Result<Response, WebError> {
     let (keys, typed) = mpsc::channel(4);
     let request =
         tokio_stream::once(AttachRequest { instance, ..AttachRequest::default() }).chain(ReceiverStream::new(typed));
     let response = match console {
-        Console::Serial => api.client().attach(request).await?,
-        Console::Graphical => api.client().attach_display(request).await?,
+        ConsoleTarget::Serial => api.client().attach(request).await?,
+        ConsoleTarget::Graphical => api.client().attach_display(request).await?,
     };
     let output = response.into_inner();
     let id = Hash::from_bytes(random());

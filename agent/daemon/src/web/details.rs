@@ -85,7 +85,7 @@ pub(super) async fn tasks(Extension(api): Extension<AuthenticatedApi>) -> Result
 }
 
 #[derive(Deserialize)]
-pub(super) struct Journal {
+pub(super) struct JournalQuery {
     host: String,
     follow: bool,
     /// Searches as many recent lines as a viewer may read, and keeps those with this text, in any case.
@@ -96,7 +96,7 @@ pub(super) struct Journal {
 pub(super) async fn log(
     Extension(api): Extension<AuthenticatedApi>,
     Path(name): Path<String>,
-    Query(journal): Query<Journal>,
+    Query(journal): Query<JournalQuery>,
     headers: HeaderMap,
 ) -> Result<Response, WebError> {
     lines(&api, proto::LogsRequest { instances: vec![name], ..<_>::default() }, journal, &headers).await
@@ -105,7 +105,7 @@ pub(super) async fn log(
 pub(super) async fn task_log(
     Extension(api): Extension<AuthenticatedApi>,
     Path(name): Path<String>,
-    Query(journal): Query<Journal>,
+    Query(journal): Query<JournalQuery>,
     headers: HeaderMap,
 ) -> Result<Response, WebError> {
     lines(&api, proto::LogsRequest { tasks: vec![name], ..<_>::default() }, journal, &headers).await
@@ -116,7 +116,7 @@ pub(super) async fn task_log(
 async fn lines(
     api: &AuthenticatedApi,
     sources: proto::LogsRequest,
-    Journal { host, follow, search }: Journal,
+    JournalQuery { host, follow, search }: JournalQuery,
     headers: &HeaderMap,
 ) -> Result<Response, WebError> {
     let newest = Some(if search.is_empty() { LOG_LINES } else { permissions::MANY_LINES.1 });

@@ -77,14 +77,17 @@ impl Document {
 }
 
 #[derive(Deserialize)]
-pub(super) struct Selection {
+pub(super) struct DocumentSelection {
     file: Option<String>,
     #[serde(rename = "v")]
     version: Option<String>,
 }
 
 /// Responds with the selected file, or with the main page.
-pub(super) async fn serve(Query(Selection { file, version }): Query<Selection>, request: HeaderMap) -> Response {
+pub(super) async fn serve(
+    Query(DocumentSelection { file, version }): Query<DocumentSelection>,
+    request: HeaderMap,
+) -> Response {
     let Some(name) = file else { return PAGE.response(&request) };
     if version.as_ref() != Some(&*VERSION) {
         return (StatusCode::GONE, "the agent has another version of the web UI; reload the page").into_response();

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use blixard_cluster::pki::{Clock, NodeIdentity};
+use blixard_cluster::pki::{CertificateClock, NodeIdentity};
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Api, Host, wait_for};
 
@@ -13,7 +13,7 @@ use super::{cluster, start, wait_for_all_servers, wait_for_join_error, wait_for_
 
 fn advance_clocks(hosts: &mut [Host], days: u64) {
     for host in hosts {
-        host.traits.clock = Clock { ahead: Duration::from_secs(days * 24 * 3600) };
+        host.traits.clock = CertificateClock { ahead: Duration::from_secs(days * 24 * 3600) };
     }
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use blixard_cluster::wal::Wal;
 use blixard_daemon::agent::Control;
-use blixard_model::command::{self, Command, Entry};
+use blixard_model::command::{self, Command, LogEntry};
 use blixard_model::format;
 use blixard_model::manifest::Manifest;
 use blixard_model::types::Hash;
@@ -43,7 +43,7 @@ async fn wait_for_change<T>(agent: &Agent, response: Result<T, tonic::Status>, n
 /// Returns the bytes of all parts in a log.
 fn uploaded_bytes(log: &Path) -> usize {
     let entries = Wal::open(log).unwrap().1.entries;
-    let commands = entries.iter().filter_map(|entry| Entry::decode(&entry.data).ok()).map(|entry| entry.command);
+    let commands = entries.iter().filter_map(|entry| LogEntry::decode(&entry.data).ok()).map(|entry| entry.command);
     commands.map(|command| if let Command::PutManifestPart { bytes, .. } = command { bytes.len() } else { 0 }).sum()
 }
 

@@ -4,7 +4,7 @@ use blixard_cluster::server::now;
 use blixard_cluster::wal::{Replay, Wal};
 use blixard_core::driver::LogStore as _;
 use blixard_daemon::agent::AgentOptions;
-use blixard_model::command::{Command, Entry, ManifestOrigin};
+use blixard_model::command::{Command, LogEntry, ManifestOrigin};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{Level, Timestamp};
 use blixard_proto::api::{ManifestRequest, Node, StatusReply, StatusRequest, Upgrade};
@@ -161,7 +161,7 @@ async fn an_agent_exits_at_a_log_entry_of_a_newer_version_and_applies_nothing_af
     agent.stop().await;
     let manifest = Manifest::parse(&manifest(&[("web", "")])).unwrap();
     let command = Command::OfferManifest { manifest, from: ManifestOrigin::User("a test".to_owned()) };
-    let readable = Entry { at: Timestamp(0), decided_in: None, request: None, command }.encode();
+    let readable = LogEntry { at: Timestamp(0), decided_in: None, request: None, command }.encode();
     let mut newer = readable.clone();
     newer[0] = u8::try_from(NEWEST.0 + 1).unwrap();
     let last = open_wal(&alpha).1.entries.last().expect("the log is not compacted yet").index;

@@ -9,20 +9,20 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command as Process;
 
-use blixard_cluster::store::{Loaded, Store, read_backup};
+use blixard_cluster::store::{Loaded, StateStore, read_backup};
 use blixard_cluster::wal::{Replay, Wal};
-use blixard_core::driver::{Content, Driver, Message, Position, Recovered, Role, Settings, Write};
-use blixard_core::state::{MAX_LISTED_MANIFESTS, Owner, RolloutPhase, RowChange, State, StateLoader, Table};
+use blixard_core::driver::{Driver, DriverSettings, EntryContent, LogPosition, Message, RaftRole, Recovered, WalWrite};
+use blixard_core::state::{MAX_LISTED_MANIFESTS, Owner, RolloutPhase, RowChange, State, StateLoader, StateTable};
 use blixard_daemon::agent::recovery;
 use blixard_daemon::enrollment::Enrollment;
 use blixard_daemon::volume_jobs::{JobDir, JobId, StopRequest};
-use blixard_host::backup::targets::Store as _;
+use blixard_host::backup::targets::BackupStore as _;
 use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::BackupSchedule;
-use blixard_host::volumes::progress::Progress;
-use blixard_model::command::{Command, Entry, TaskPhase};
+use blixard_host::volumes::progress::VolumeProgress;
+use blixard_model::command::{Command, LogEntry, TaskPhase};
 use blixard_model::manifest::Manifest;
 use blixard_model::replication::CopyState;
 use blixard_model::types::{
@@ -72,16 +72,16 @@ fn open_wal(host: &Host) -> (Wal, Replay) {
     Wal::open(&host.dir.path().join("data/raft/log")).unwrap()
 }
 
-fn open_store(host: &Host) -> Store {
-    Store::open(&host.dir.path().join("data/raft/state.redb")).unwrap().expect("the file exists")
+fn open_store(host: &Host) -> StateStore {
+    StateStore::open(&host.dir.path().join("data/raft/state.redb")).unwrap().expect("the file exists")
 }
 
 /// Raw table rows, as stored.
 #[derive(Default, PartialEq)]
-struct Rows(BTreeMap<(Table, Vec<u8>), Vec<u8>>);
+struct Rows(BTreeMap<(StateTable, Vec<u8>), Vec<u8>>);
 
-impl<'a> Extend<(Table, &'a [u8], &'a [u8])> for Rows {
-    fn extend<T: IntoIterator<Item = (Table, &'a [u8], &'a [u8])>>(&mut self, rows: T) {
+impl<'a> Extend<(StateTable, &'a [u8], &'a [u8])> for Rows {
+    fn extend<T: IntoIterator<Item = (StateTable, &'a [u8], &'a [u8])>>(&mut self, rows: T) {
         self.0.extend(rows.into_iter().map(|(table, key, value)| ((table, key.to_vec()), value.to_vec())));
     }
 }
@@ -105,7 +105,7 @@ impl Rows {
 }
 
 /// Returns the rows of both stores and of the backup, each with the position of its last applied entry.
-fn released(release: &Path) -> [(&'static str, Rows, Position); 3] {
+fn released(release: &Path) -> [(&'static str, Rows, LogPosition); 3] {
     let [beta, gamma] = SERVERS.map(|name| {
         let Loaded { rows, checkpoint, .. } = open_store(&host(release, name)).load().unwrap();
         (name, rows, checkpoint.position)
@@ -130,12 +130,12 @@ fn replaying_a_released_log_yields_the_released_rows() {
     for release in releases() {
         // beta's log starts at the cluster's first entry, and contains all entries of the other servers.
         let (_, Replay { base, entries, .. }) = open_wal(&host(&release, "beta"));
-        assert_eq!(base, Position::default());
+        assert_eq!(base, LogPosition::default());
         let log = Recovered { base, entries, ..Recovered::default() };
         for (source, rows, position) in released(&release) {
             let mut state = State::default();
-            for (Position { index, term }, command) in log.unapplied().filter(|(at, _)| *at <= position) {
-                state.apply(index, Term(term), &Entry::decode(command).unwrap());
+            for (LogPosition { index, term }, command) in log.unapplied().filter(|(at, _)| *at <= position) {
+                state.apply(index, Term(term), &LogEntry::decode(command).unwrap());
             }
             Rows::of(&state).assert_matches(&rows, source);
         }
@@ -311,7 +311,8 @@ fn the_files_of_a_host_of_level_6_are_read() {
     assert_eq!(found, [("db-0", 1, 1_798_232_376_645)]);
 
     copy("backup.json", dir.path().join("backups/db-0/2026-12-25T20-59-36Z/backup.json"));
-    let catalog = DirectoryStore::backups(&dir.path().join("backups"), &db).catalog(&Progress::default()).unwrap();
+    let catalog =
+        DirectoryStore::backups(&dir.path().join("backups"), &db).catalog(&VolumeProgress::default()).unwrap();
     let about = catalog.choose(None, &BTreeSet::new(), None).unwrap().metadata.clone();
     assert_eq!((about.instance, about.images["data.img"]), (db, 4 << 20));
 }
@@ -376,7 +377,7 @@ impl Server {
         let membership = checkpoint.membership;
         let applied = checkpoint.position.index;
         let recovered = Recovered { base, entries, hard_state, membership, applied };
-        let driver = Driver::new(Settings::new(id, 7), recovered).unwrap();
+        let driver = Driver::new(DriverSettings::new(id, 7), recovered).unwrap();
         Self { _host: host, id, driver, log, state: rows.finish().unwrap() }
     }
 
@@ -386,17 +387,17 @@ impl Server {
         while let Some(turn) = self.driver.next_batch() {
             messages.extend(turn.send);
             for entry in turn.committed {
-                let Position { index, term } = entry.position;
+                let LogPosition { index, term } = entry.position;
                 match entry.content {
-                    Content::Empty => {}
-                    Content::Command(command) => {
-                        self.state.apply(index, Term(term), &Entry::decode(&command).unwrap());
+                    EntryContent::Empty => {}
+                    EntryContent::Command(command) => {
+                        self.state.apply(index, Term(term), &LogEntry::decode(&command).unwrap());
                     }
-                    Content::Membership { change, .. } => _ = self.driver.apply_membership(index, change).unwrap(),
+                    EntryContent::Membership { change, .. } => _ = self.driver.apply_membership(index, change).unwrap(),
                 }
                 self.driver.applied(index);
             }
-            let durable = Write::write_all(turn.write.into_iter().collect(), &mut self.log).unwrap();
+            let durable = WalWrite::write_all(turn.write.into_iter().collect(), &mut self.log).unwrap();
             messages.extend(durable.into_iter().flat_map(|durable| self.driver.persisted(durable)));
         }
         messages
@@ -416,7 +417,7 @@ fn converge(servers: &mut [Server; 2], index: u64) -> usize {
             }
         }
         let status = servers.each_ref().map(|server| server.driver.status());
-        let leader = status.iter().position(|status| status.soft.role == Role::Leader);
+        let leader = status.iter().position(|status| status.soft.role == RaftRole::Leader);
         let are_equal = status.iter().all(|one| one.applied > index && one.applied == status[0].last_index);
         if are_equal && let Some(leader) = leader {
             return leader;
@@ -444,7 +445,7 @@ fn resume_as_quorum(release: &Path, assert_state: impl Fn(&State), stopped: &str
     }
     let vm: VmName = stopped.parse().unwrap();
     let command = Command::SetVmRunning { name: vm.clone(), running: true };
-    let entry = Entry { at: Timestamp(1_800_000_000_000), decided_in: None, request: None, command };
+    let entry = LogEntry { at: Timestamp(1_800_000_000_000), decided_in: None, request: None, command };
     let proposed = servers[leader].driver.propose(entry.encode()).unwrap();
     converge(&mut servers, proposed.index - 1);
     assert!(servers.iter().all(|server| server.state.vm(&vm).unwrap().running));

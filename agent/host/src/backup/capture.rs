@@ -30,15 +30,15 @@ use crate::files::anonymous_file;
 use crate::files::pinned::Pinned;
 use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
 use crate::volumes::VolumeDir;
-use crate::volumes::copy::{Disk, FileDisk, copy, reflink, supports_reflinks};
-use crate::volumes::progress::{Progress, Step};
-use bitmaps::Tracking;
+use crate::volumes::copy::{FileDisk, ReadableDisk, copy, reflink, supports_reflinks};
+use crate::volumes::progress::{VolumeProgress, VolumeStep};
+use bitmaps::TrackingBitmaps;
 use freeze::Freeze;
-use qemu_snapshot::{Priority, Snapshot, SnapshotError};
+use qemu_snapshot::{OverlayPriority, QemuSnapshot, QemuSnapshotError};
 
 /// Where a capture is copied to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Purpose {
+pub enum CapturePurpose {
     /// A target that may be slow.
     Backup,
     /// The volumes' own file system.
@@ -53,7 +53,7 @@ pub struct Capture<'a> {
     frozen: BTreeMap<String, Option<(i64, i64, u64)>>,
     /// The state in which the guest must stay until the capture is finished.
     state: Option<RunState>,
-    snapshot: Option<Snapshot>,
+    snapshot: Option<QemuSnapshot>,
     has_paused: bool,
     /// The freeze of a guest that is paused, and so cannot be thawed yet.
     freeze: Option<Freeze>,
@@ -105,9 +105,9 @@ impl<'a> Capture<'a> {
         directory: &Path,
         files: BTreeMap<String, File>,
         guest: &'a dyn GuestControl,
-        purpose: Purpose,
-        tracking: Option<&Tracking>,
-        progress: &Progress,
+        purpose: CapturePurpose,
+        tracking: Option<&TrackingBitmaps>,
+        progress: &VolumeProgress,
     ) -> Result<Self, OperationError> {
         let mut capture = Self {
             guest,
@@ -143,7 +143,7 @@ impl<'a> Capture<'a> {
             }
         }
 
-        if capture.has_paused && purpose == Purpose::Backup {
+        if capture.has_paused && purpose == CapturePurpose::Backup {
             capture.switch_to_local_copies(directory.parent().unwrap_or(directory), progress)?;
         }
         Ok(capture)
@@ -155,8 +155,8 @@ impl<'a> Capture<'a> {
         &mut self,
         directory: &Path,
         qmp_socket: Option<&str>,
-        purpose: Purpose,
-        tracking: Option<&Tracking>,
+        purpose: CapturePurpose,
+        tracking: Option<&TrackingBitmaps>,
     ) -> Result<(), OperationError> {
         let mut freeze = qmp_socket.and_then(|socket| Freeze::begin(directory, socket));
         self.warnings.extend(freeze.as_ref().and_then(Freeze::warning));
@@ -165,17 +165,17 @@ impl<'a> Capture<'a> {
         // cloned.
         let parent = directory.parent().unwrap_or(directory);
         if let Some(socket) = qmp_socket
-            && (purpose == Purpose::Backup || !supports_reflinks(directory, parent))
+            && (purpose == CapturePurpose::Backup || !supports_reflinks(directory, parent))
         {
             let images: Vec<_> = self.files.keys().cloned().collect();
-            match Snapshot::take(directory, socket, &images, tracking, Priority::Snapshot) {
+            match QemuSnapshot::take(directory, socket, &images, tracking, OverlayPriority::Snapshot) {
                 Ok(snapshot) => {
                     self.snapshot = Some(snapshot);
                     self.warnings.extend(freeze.as_mut().and_then(Freeze::thaw));
                     return Ok(());
                 }
                 // QEMU cannot export the image as it is stored, so the guest must be paused.
-                Err(SnapshotError::NotRaw) => {}
+                Err(QemuSnapshotError::NotRaw) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -191,7 +191,7 @@ impl<'a> Capture<'a> {
     }
 
     /// Copies the files next to the volumes and resumes the guest. Without room for that, the guest stays paused.
-    fn switch_to_local_copies(&mut self, directory: &Path, progress: &Progress) -> Result<(), OperationError> {
+    fn switch_to_local_copies(&mut self, directory: &Path, progress: &VolumeProgress) -> Result<(), OperationError> {
         let mut copies = BTreeMap::new();
         let mut left = Vec::new();
         for (image, file) in &self.files {
@@ -205,7 +205,7 @@ impl<'a> Capture<'a> {
         if ensure_free(directory, needed + HOST_RESERVE_BYTES).is_err() {
             return Ok(());
         }
-        progress.begin(Step::Preparing, left.iter().map(|(_, disk)| disk.bytes).sum());
+        progress.begin(VolumeStep::Preparing, left.iter().map(|(_, disk)| disk.bytes).sum());
         for (image, mut disk) in left {
             copy(&mut disk, &copies[image], progress).map_err(OperationError::copying(image))?;
         }
@@ -222,15 +222,15 @@ impl<'a> Capture<'a> {
     /// Opens an image as it was when the capture was taken.
     ///
     /// # Errors
-    /// `Read`, `Snapshot`.
-    pub fn disk(&self, image: &str) -> Result<Box<dyn Disk + '_>, OperationError> {
+    /// `Read`, `QemuSnapshot`.
+    pub fn disk(&self, image: &str) -> Result<Box<dyn ReadableDisk + '_>, OperationError> {
         match self.snapshot.as_ref().map(|snapshot| snapshot.open(image)).transpose()?.flatten() {
             Some(export) => Ok(Box::new(export)),
             None => Ok(Box::new(FileDisk::whole(&self.files[image]).map_err(OperationError::reading(image))?)),
         }
     }
 
-    /// See [`Snapshot::changed_pieces`].
+    /// See [`QemuSnapshot::changed_pieces`].
     pub fn changed_pieces(&self, image: &str) -> Option<BTreeSet<u64>> {
         self.snapshot.as_ref()?.changed_pieces(image)
     }

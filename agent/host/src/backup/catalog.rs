@@ -134,7 +134,7 @@ impl BackupMetadata {
 
 /// A backup in a catalog.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Entry {
+pub struct CatalogEntry {
     pub name: String,
     /// 0 if the backup has none, or it is lost.
     pub sequence: u64,
@@ -180,7 +180,7 @@ impl Backup<'_> {
     }
 }
 
-impl Entry {
+impl CatalogEntry {
     /// Returns the metadata of a backup that lacks a volume.
     pub fn partial(&self) -> Option<&BackupMetadata> {
         self.metadata.as_ref().ok().filter(|metadata| metadata.is_partial())
@@ -228,21 +228,21 @@ pub struct Catalog {
     /// What the entries are, such as "backup of db-0".
     what: String,
     /// Oldest first.
-    entries: Vec<Entry>,
+    entries: Vec<CatalogEntry>,
 }
 
 impl Catalog {
-    pub fn new(location: String, what: String, mut entries: Vec<Entry>) -> Self {
+    pub fn new(location: String, what: String, mut entries: Vec<CatalogEntry>) -> Self {
         entries.sort_by(|one, other| (one.sequence, &one.name).cmp(&(other.sequence, &other.name)));
         Self { location, what, entries }
     }
 
     /// Returns all entries, oldest first.
-    pub fn entries(&self) -> &[Entry] {
+    pub fn entries(&self) -> &[CatalogEntry] {
         &self.entries
     }
 
-    pub fn get(&self, name: &str) -> Option<&Entry> {
+    pub fn get(&self, name: &str) -> Option<&CatalogEntry> {
         self.entries.iter().find(|entry| entry.name == name)
     }
 
@@ -273,7 +273,7 @@ impl Catalog {
     ///
     /// # Errors
     /// `NotFound`.
-    pub fn find(&self, name: &str) -> Result<&Entry, ChoiceError> {
+    pub fn find(&self, name: &str) -> Result<&CatalogEntry, ChoiceError> {
         self.get(name).ok_or_else(|| self.not_found(format!("{} named {name:?}", self.what)))
     }
 
@@ -290,7 +290,7 @@ impl Catalog {
         self.backups().map(|backup| backup.name.to_owned()).collect()
     }
 
-    fn readable<'a>(&self, entry: &'a Entry) -> Result<Backup<'a>, ChoiceError> {
+    fn readable<'a>(&self, entry: &'a CatalogEntry) -> Result<Backup<'a>, ChoiceError> {
         let damaged = |reason: &str| ChoiceError::Damaged {
             name: entry.name.clone(),
             reason: reason.to_owned(),

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use blixard_sys::ErrorText;
 
-use super::capture::Purpose;
-use super::catalog::{Backup, BackupMetadata, Catalog, Entry};
+use super::capture::CapturePurpose;
+use super::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry};
 use super::error::OperationError;
 use super::operation::{Made, Operation};
-use super::targets::{Reuse, Store};
+use super::targets::{BackupStore, Reuse};
 use crate::volumes::mounts::MountCheck;
 use crate::volumes::note::Note;
 
@@ -27,7 +27,11 @@ impl Operation<'_> {
     ///
     /// # Errors
     /// The target cannot be written. If the error has an [`OperationError::obstacle`], a later attempt may succeed.
-    pub fn open_target(&self, store: &mut dyn Store, options: BackupOptions<'_>) -> Result<Catalog, OperationError> {
+    pub fn open_target(
+        &self,
+        store: &mut dyn BackupStore,
+        options: BackupOptions<'_>,
+    ) -> Result<Catalog, OperationError> {
         // Record the attempt first, so that one that fails or is interrupted is also noticed.
         self.update_note(|note| {
             note.backups.unfinished.extend(self.target);
@@ -47,11 +51,11 @@ impl Operation<'_> {
 
     /// Adds a backup to the `catalog` of an open target. A failure to record it is a warning.
     ///
-    /// If a volume cannot be copied, the result is [partial](Entry::partial), which the caller must report as a failure.
+    /// If a volume cannot be copied, the result is [partial](CatalogEntry::partial), which the caller must report as a failure.
     ///
     /// # Errors
     /// No backup was made, or none that can be restored.
-    pub fn back_up(&self, store: &mut dyn Store, catalog: &Catalog) -> Result<Made, OperationError> {
+    pub fn back_up(&self, store: &mut dyn BackupStore, catalog: &Catalog) -> Result<Made, OperationError> {
         let note = self.update_note(|_| {})?;
         self.ensure_not_superseded(catalog, &note)?;
         let name = catalog.free_name(self.now, "");
@@ -63,7 +67,7 @@ impl Operation<'_> {
         let base =
             catalog.backups().rfind(|old| old.metadata.incremental.is_some() && old.metadata.cluster == self.cluster);
         let warning = store.build_on(base, self.reuse_in(catalog));
-        let mut made = self.copy_to(store, &name, Purpose::Backup, describe)?;
+        let mut made = self.copy_to(store, &name, CapturePurpose::Backup, describe)?;
         made.warnings.extend(warning);
 
         self.check_shared_data(store, catalog, base, &mut made)?;
@@ -87,7 +91,7 @@ impl Operation<'_> {
     /// the earlier backups.
     fn check_shared_data(
         &self,
-        store: &mut dyn Store,
+        store: &mut dyn BackupStore,
         catalog: &Catalog,
         base: Option<Backup<'_>>,
         made: &mut Made,
@@ -118,8 +122,13 @@ impl Operation<'_> {
     }
 
     /// Records a new backup in the note. `catalog` is from before it.
-    fn record_made(&self, store: &dyn Store, catalog: &Catalog, made: &Entry) -> Result<Note, OperationError> {
-        let Entry { name, sequence, .. } = made;
+    fn record_made(
+        &self,
+        store: &dyn BackupStore,
+        catalog: &Catalog,
+        made: &CatalogEntry,
+    ) -> Result<Note, OperationError> {
+        let CatalogEntry { name, sequence, .. } = made;
         self.update_note(|note| {
             // A partial backup has failed, so it neither ends that problem nor postpones the deadline.
             if made.partial().is_none() {
@@ -176,6 +185,6 @@ impl Operation<'_> {
 }
 
 /// Returns whether all data of an incremental backup was read back when it was made, or `None` for another kind.
-fn is_verified(entry: &Entry) -> Option<bool> {
+fn is_verified(entry: &CatalogEntry) -> Option<bool> {
     Some(entry.metadata.as_ref().ok()?.incremental.as_ref()?.verified)
 }

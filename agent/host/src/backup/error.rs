@@ -5,13 +5,13 @@ use std::path::PathBuf;
 
 use blixard_model::types::{InstanceId, NodeName};
 
-use super::capture::qemu_snapshot::SnapshotError;
+use super::capture::qemu_snapshot::QemuSnapshotError;
 use super::catalog::ChoiceError;
 use super::targets::restic::error::ResticError;
 use crate::account::AccountError;
 use crate::files::space::SpaceError;
 use crate::volumes::VolumesError;
-use crate::volumes::copy::CopyError;
+use crate::volumes::copy::ImageCopyError;
 use crate::volumes::mounts::MountError;
 use crate::volumes::progress::Cancelled;
 
@@ -92,7 +92,7 @@ pub enum OperationError {
     #[error("cannot write to {}", path.display())]
     Write { path: PathBuf, source: io::Error },
     #[error("cannot copy {image}")]
-    Copy { image: String, source: CopyError },
+    Copy { image: String, source: ImageCopyError },
     #[error(transparent)]
     Account(#[from] AccountError),
     #[error(transparent)]
@@ -104,7 +104,7 @@ pub enum OperationError {
     #[error(transparent)]
     Restic(#[from] ResticError),
     #[error(transparent)]
-    Snapshot(#[from] SnapshotError),
+    Snapshot(#[from] QemuSnapshotError),
     #[error(transparent)]
     Space(#[from] SpaceError),
     #[error(transparent)]
@@ -142,9 +142,9 @@ impl OperationError {
         Self::Damaged { name: backup.to_owned(), reason: format!("{} {reason}", image.escape_debug()) }
     }
 
-    pub fn copying(image: &str) -> impl Fn(CopyError) -> Self {
+    pub fn copying(image: &str) -> impl Fn(ImageCopyError) -> Self {
         move |source| match source {
-            CopyError::Cancelled(cancelled) => Self::Cancelled(cancelled),
+            ImageCopyError::Cancelled(cancelled) => Self::Cancelled(cancelled),
             source => Self::Copy { image: image.to_owned(), source },
         }
     }

@@ -8,7 +8,7 @@ use super::catalog::Backup;
 use super::error::OperationError;
 use super::left_out::LeftOut;
 use super::operation::Operation;
-use super::restore::Role;
+use super::restore::RestoreRole;
 
 impl Operation<'_> {
     /// Returns whether the instance has volumes here, and all are excluded. One that is missing still counts.
@@ -37,7 +37,7 @@ impl Operation<'_> {
     }
 
     /// Returns a warning for each excluded volume that a restore of `backup` treats otherwise than a user may expect.
-    pub fn exclusion_warnings(&self, backup: Backup<'_>, role: Role) -> Vec<String> {
+    pub fn exclusion_warnings(&self, backup: Backup<'_>, role: RestoreRole) -> Vec<String> {
         let directory = self.volumes.path(&self.instance.to_string());
         let mut warnings = Vec::new();
         for image in self.excluded.iter().filter(|image| !image.starts_with('/')) {
@@ -45,7 +45,7 @@ impl Operation<'_> {
             let effect = match (backup.metadata.images.contains_key(image), has_data) {
                 (true, true) => "but this backup has it, and replaces it",
                 (false, false) => "so the VM starts without its data",
-                (false, true) if role == Role::Replacement => "so the replaced VM keeps its own data in it",
+                (false, true) if role == RestoreRole::Replacement => "so the replaced VM keeps its own data in it",
                 _ => continue,
             };
             warnings.push(format!("{image:?} is excluded from backups, {effect}"));

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use blixard_model::types::ClusterId;
 
-use super::catalog::{Backup, BackupMetadata, Catalog, Entry};
+use super::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry};
 use super::operation::Operation;
 use crate::volumes::note::{Note, VolumeId};
 
@@ -51,7 +51,7 @@ impl Catalog {
 
 impl Operation<'_> {
     /// Returns whether another cluster is known to have made a backup.
-    pub(super) fn is_foreign(&self, entry: &Entry) -> bool {
+    pub(super) fn is_foreign(&self, entry: &CatalogEntry) -> bool {
         entry.metadata.as_ref().is_ok_and(|metadata| metadata.other_cluster(self.cluster).is_some())
     }
 

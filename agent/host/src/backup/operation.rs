@@ -5,19 +5,19 @@ use std::io;
 
 use blixard_model::types::{ClusterId, InstanceId, NodeName, Timestamp};
 
-use super::capture::qemu_snapshot::Snapshot;
-use super::capture::{Capture, Purpose, open_images};
-use super::catalog::{BackupMetadata, Entry};
+use super::capture::qemu_snapshot::QemuSnapshot;
+use super::capture::{Capture, CapturePurpose, open_images};
+use super::catalog::{BackupMetadata, CatalogEntry};
 use super::error::OperationError;
 use super::guest::{GuestControl, RunState};
 use super::left_out::{self, LeftOut};
-use super::targets::Store;
+use super::targets::BackupStore;
 use crate::confinement::links::LinkError;
 use crate::volumes::VolumeDir;
 use crate::volumes::backup_history::{BackupHistory, TargetKind};
 use crate::volumes::copy::FileDisk;
 use crate::volumes::note::{Note, VolumeId};
-use crate::volumes::progress::Progress;
+use crate::volumes::progress::VolumeProgress;
 
 /// An operation on one instance's volumes on this host. One that changes anything needs [`VolumeDir::lock_instance`].
 #[derive(Clone, Copy)]
@@ -26,7 +26,7 @@ pub struct Operation<'a> {
     pub node: &'a NodeName,
     pub instance: &'a InstanceId,
     pub guest: &'a dyn GuestControl,
-    pub progress: &'a Progress,
+    pub progress: &'a VolumeProgress,
     /// The wall clock, which only names things.
     pub now: Timestamp,
     /// This host's cluster. Snapshots need none.
@@ -42,7 +42,7 @@ pub struct Operation<'a> {
 /// A new backup or snapshot, and the limits of that success.
 #[derive(Debug)]
 pub struct Made {
-    pub entry: Entry,
+    pub entry: CatalogEntry,
     pub warnings: Vec<String>,
 }
 
@@ -55,7 +55,7 @@ impl Operation<'_> {
         self.volumes.discard_staged(self.instance)?;
         self.snapshots().remove_leftovers()?;
         if let RunState::Running { qmp_socket: Some(socket) } = self.guest.state() {
-            Snapshot::remove_leftovers(&self.volumes.path(&self.instance.to_string()), &socket)?;
+            QemuSnapshot::remove_leftovers(&self.volumes.path(&self.instance.to_string()), &socket)?;
         }
         Ok(())
     }
@@ -84,9 +84,9 @@ impl Operation<'_> {
     /// Copies the volumes into an opened store, as they are at one point in time. `describe` completes the metadata.
     pub(super) fn copy_to(
         &self,
-        store: &mut dyn Store,
+        store: &mut dyn BackupStore,
         name: &str,
-        purpose: Purpose,
+        purpose: CapturePurpose,
         describe: impl FnOnce(&mut BackupMetadata),
     ) -> Result<Made, OperationError> {
         let note = self.update_note(|_| {})?;
@@ -100,7 +100,7 @@ impl Operation<'_> {
         let Some(mut images) = self.volumes.disks(self.instance)? else {
             return Err(OperationError::Read { path: directory, source: io::ErrorKind::PermissionDenied.into() });
         };
-        let excluded = if purpose == Purpose::Backup { self.excluded } else { &[] };
+        let excluded = if purpose == CapturePurpose::Backup { self.excluded } else { &[] };
         // A copy of a truncated image would pass for the whole volume.
         let truncated = note.truncated_images(&directory);
         let is_skipped = |image: &String| excluded.contains(image) || truncated.contains_key(image);
@@ -116,7 +116,7 @@ impl Operation<'_> {
         }
         let LeftOut { volumes: mut lacking, mut warnings } = LeftOut::find(&directory, &note, &images, excluded);
         // A rollback keeps whatever a snapshot lacks, and an update must not wait for a snapshot of a device.
-        if purpose == Purpose::Snapshot {
+        if purpose == CapturePurpose::Snapshot {
             warnings
                 .extend(std::mem::take(&mut lacking).iter().map(|(image, reason)| left_out::warning(image, reason)));
         }
@@ -127,7 +127,7 @@ impl Operation<'_> {
 
         self.progress.check()?;
         let mut capture = Capture::take(&directory, files, self.guest, purpose, store.tracking(), self.progress)?;
-        if capture.has_paused() && purpose == Purpose::Backup {
+        if capture.has_paused() && purpose == CapturePurpose::Backup {
             warnings.push(
                 "the VM was paused for the whole backup, because its host has no room for a local copy".to_owned(),
             );
@@ -138,7 +138,7 @@ impl Operation<'_> {
             sizes.insert(image.clone(), capture.disk(image)?.bytes());
         }
         // Restored volumes have no generation until their next move.
-        let generation = if purpose == Purpose::Snapshot && note.since.0 > 0 { Some(note.since) } else { None };
+        let generation = if purpose == CapturePurpose::Snapshot && note.since.0 > 0 { Some(note.since) } else { None };
         let mut metadata = BackupMetadata {
             instance: self.instance.clone(),
             node: self.node.clone(),
@@ -159,7 +159,7 @@ impl Operation<'_> {
 
         let metadata = store.write(name, metadata, &mut capture, self.progress)?;
         warnings.append(&mut capture.warnings);
-        Ok(Made { entry: Entry::new(name.to_owned(), metadata), warnings })
+        Ok(Made { entry: CatalogEntry::new(name.to_owned(), metadata), warnings })
     }
 }
 

@@ -13,7 +13,7 @@ use super::catalog::{Backup, Catalog};
 use super::error::OperationError;
 use super::guest::RunState;
 use super::operation::Operation;
-use super::targets::Store;
+use super::targets::BackupStore;
 use crate::account::AccountIds;
 use crate::files::FileIdentity;
 use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
@@ -21,12 +21,12 @@ use crate::run_dir::RunDir;
 use crate::runner::Runner;
 use crate::volumes::copy::{FileDisk, copy, disable_copy_on_write, verify_copy};
 use crate::volumes::note::{Note, VolumeId};
-use crate::volumes::progress::Step;
+use crate::volumes::progress::VolumeStep;
 use crate::volumes::staging::{Replaced, Staged};
 
 /// What the restored volumes are to the instance that gets them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Role {
+pub enum RestoreRole {
     /// An earlier state of the volumes that it has here, or had.
     Own,
     /// The successors of its volumes on a lost host.
@@ -37,7 +37,7 @@ pub enum Role {
     Replacement,
 }
 
-impl Role {
+impl RestoreRole {
     /// Returns whether the volumes take the place of the instance's on this host, and so keep their generation.
     pub const fn is_in_place(self) -> bool {
         matches!(self, Self::Own | Self::Replacement)
@@ -94,9 +94,9 @@ impl Operation<'_> {
     /// There is no room, the backup is damaged, or the copy fails. Nothing is left behind.
     pub fn stage(
         &self,
-        store: &dyn Store,
+        store: &dyn BackupStore,
         backup: Backup<'_>,
-        role: Role,
+        role: RestoreRole,
         owner: &AccountIds,
     ) -> Result<StagedRestore, OperationError> {
         let own = self.instance.to_string();
@@ -126,16 +126,16 @@ impl Operation<'_> {
                 *note = Note { backups: note.backups.damage_only(), snapshots, ..Note::default() };
             }
             match role {
-                Role::Own | Role::Moved => {
+                RestoreRole::Own | RestoreRole::Moved => {
                     take_identity(note, names.iter().map(|(image, name)| (name, &ids[image])), &staged);
                     note.runner = metadata.runner.clone().or(note.runner.take());
                 }
-                Role::Replacement => {
+                RestoreRole::Replacement => {
                     for name in names.values() {
                         note.retire(name);
                     }
                 }
-                Role::Copy => {}
+                RestoreRole::Copy => {}
             }
         })?;
 
@@ -154,12 +154,12 @@ impl Operation<'_> {
     /// back.
     fn copy_and_verify(
         &self,
-        store: &dyn Store,
+        store: &dyn BackupStore,
         backup: Backup<'_>,
         names: &BTreeMap<String, String>,
         staged: &Staged,
     ) -> Result<(), OperationError> {
-        self.progress.begin(Step::Copying, backup.metadata.total_bytes());
+        self.progress.begin(VolumeStep::Copying, backup.metadata.total_bytes());
         let mut copies = Vec::new();
         for (image, name) in names {
             let file = staged.create_image(name)?;
@@ -176,7 +176,7 @@ impl Operation<'_> {
             }
         }
 
-        self.progress.begin(Step::Verifying, backup.metadata.total_bytes());
+        self.progress.begin(VolumeStep::Verifying, backup.metadata.total_bytes());
         for (image, checksum, file) in copies {
             // A reflink has no checksum to verify.
             if let Some(checksum) = checksum {
@@ -231,7 +231,7 @@ impl Operation<'_> {
     /// The volumes or the store cannot be read.
     pub fn restored_names(
         &self,
-        store: &dyn Store,
+        store: &dyn BackupStore,
         backup: Backup<'_>,
     ) -> Result<BTreeMap<String, String>, OperationError> {
         let own = self.instance.to_string();
@@ -244,7 +244,7 @@ impl Operation<'_> {
     /// Returns the id that each image of a backup gets.
     fn restored_ids(
         &self,
-        store: &dyn Store,
+        store: &dyn BackupStore,
         backup: Backup<'_>,
         current: &Note,
     ) -> Result<BTreeMap<String, VolumeId>, OperationError> {
@@ -261,11 +261,13 @@ impl Operation<'_> {
     ///
     /// # Errors
     /// The directory does not exist or has none.
-    pub fn images_to_restore(&self, name: &str, role: Role) -> Result<BTreeSet<String>, OperationError> {
+    pub fn images_to_restore(&self, name: &str, role: RestoreRole) -> Result<BTreeSet<String>, OperationError> {
         let source = self.volumes.set_aside_path(self.instance, name)?;
         let images = match role {
-            Role::Own => self.volumes.replaced_images(self.instance, name)?,
-            Role::Moved | Role::Copy | Role::Replacement => self.volumes.images(name)?.unwrap_or_default(),
+            RestoreRole::Own => self.volumes.replaced_images(self.instance, name)?,
+            RestoreRole::Moved | RestoreRole::Copy | RestoreRole::Replacement => {
+                self.volumes.images(name)?.unwrap_or_default()
+            }
         };
         if images.is_empty() {
             return Err(OperationError::NoVolumes(source));
@@ -274,7 +276,7 @@ impl Operation<'_> {
         let current = self.volumes.path(&self.instance.to_string());
         let mut changing = images.clone();
         changing.retain(|image| FileIdentity::of(&source.join(image)) != FileIdentity::of(&current.join(image)));
-        Ok(if role == Role::Own && !changing.is_empty() { changing } else { images })
+        Ok(if role == RestoreRole::Own && !changing.is_empty() { changing } else { images })
     }
 
     /// Links these images of the set-aside directory `name` into the instance's staging directory. One that another
@@ -282,7 +284,12 @@ impl Operation<'_> {
     ///
     /// # Errors
     /// The directory does not exist or has no images, or a link fails. The directory is unchanged.
-    pub fn stage_set_aside(&self, name: &str, role: Role, owner: &AccountIds) -> Result<StagedRestore, OperationError> {
+    pub fn stage_set_aside(
+        &self,
+        name: &str,
+        role: RestoreRole,
+        owner: &AccountIds,
+    ) -> Result<StagedRestore, OperationError> {
         let source = self.volumes.set_aside_path(self.instance, name)?;
         let images = self.images_to_restore(name, role)?;
         let source_note = self.volumes.read_note(name).unwrap_or_default();
@@ -306,7 +313,7 @@ impl Operation<'_> {
         let ids = self.rename_to_current_names(&staged, &images, &source_note)?;
 
         let mut warnings = Vec::new();
-        if role == Role::Own {
+        if role == RestoreRole::Own {
             staged.carry_over()?;
             let present = self.volumes.images(&self.instance.to_string())?.unwrap_or_default();
             for image in present.difference(&images).filter(|image| !ids.contains_key(*image)) {
@@ -314,7 +321,7 @@ impl Operation<'_> {
             }
         }
         staged.seal(|note| {
-            if role != Role::Own {
+            if role != RestoreRole::Own {
                 *note = Note { snapshots: std::mem::take(&mut note.snapshots), ..Note::default() };
             }
             take_identity(note, ids.iter(), &staged);
@@ -360,9 +367,9 @@ impl Operation<'_> {
         std::fs::remove_file(&path).map_err(OperationError::writing(staged.path()))?;
         let target = staged.create_image(image)?;
         disable_copy_on_write(&target);
-        self.progress.begin(Step::Copying, metadata.len());
+        self.progress.begin(VolumeStep::Copying, metadata.len());
         let checksum = copy(&mut disk, &target, self.progress).map_err(OperationError::copying(image))?;
-        self.progress.begin(Step::Verifying, metadata.len());
+        self.progress.begin(VolumeStep::Verifying, metadata.len());
         verify_copy(&target, &checksum, self.progress).map_err(OperationError::copying(image))
     }
 

@@ -10,19 +10,19 @@ use blixard_sys::ErrorText;
 use super::catalog::{Backup, Catalog};
 use super::error::OperationError;
 use super::operation::Operation;
-use super::targets::Store;
+use super::targets::BackupStore;
 use crate::volumes::VolumesError;
-use crate::volumes::backup_history::{BackupHistory, Failure};
+use crate::volumes::backup_history::{BackupFailure, BackupHistory};
 use crate::volumes::note::VolumeId;
-use crate::volumes::progress::Step;
+use crate::volumes::progress::VolumeStep;
 
 impl Operation<'_> {
     /// Removes all but the latest `keep` good backups, and returns how many that were. Needs no lock.
     ///
     /// # Errors
     /// Some surplus remains. If the error has an [`OperationError::obstacle`], a later attempt may succeed.
-    pub fn apply_retention(&self, store: &mut dyn Store, keep: NonZeroUsize) -> Result<usize, OperationError> {
-        self.progress.begin(Step::Pruning, 0);
+    pub fn apply_retention(&self, store: &mut dyn BackupStore, keep: NonZeroUsize) -> Result<usize, OperationError> {
+        self.progress.begin(VolumeStep::Pruning, 0);
         let catalog = store.open_for_writing(self.progress)?;
         let surplus = self.surplus(store, &catalog, keep)?;
         if !surplus.is_empty() && self.volumes.instances_with_staged().contains(self.instance) {
@@ -45,13 +45,18 @@ impl Operation<'_> {
         self.update_history(|history| {
             history.retention_failures.remove(&kind);
             if let Some(ErrorText { message, hint }) = error.map(|error| ErrorText::of(error)) {
-                history.retention_failures.insert(kind, Failure { message, hint });
+                history.retention_failures.insert(kind, BackupFailure { message, hint });
             }
         })
     }
 
     /// Returns the names of the backups to remove. May read backups to confirm that those that stay are intact.
-    fn surplus(&self, store: &dyn Store, all: &Catalog, keep: NonZeroUsize) -> Result<Vec<String>, OperationError> {
+    fn surplus(
+        &self,
+        store: &dyn BackupStore,
+        all: &Catalog,
+        keep: NonZeroUsize,
+    ) -> Result<Vec<String>, OperationError> {
         let note = self.volumes.read_note(&self.instance.to_string()).unwrap_or_default();
         let history = &note.backups;
         let own = all.filtered(|metadata| self.owns(metadata, &note));
@@ -121,14 +126,14 @@ impl Operation<'_> {
         doubtful.extend(surplus.iter().cloned());
         if !surplus.is_empty() && shares_data && !is_covered(history, &own, latest, &doubtful) {
             self.read_back(store, latest.name)?;
-            self.progress.begin(Step::Pruning, 0);
+            self.progress.begin(VolumeStep::Pruning, 0);
         }
         Ok(surplus)
     }
 }
 
 /// Returns the names of the backups that have failed verification, or whose damage is evident without reading them.
-fn known_damaged(history: &BackupHistory, store: &dyn Store, catalog: &Catalog) -> BTreeSet<String> {
+fn known_damaged(history: &BackupHistory, store: &dyn BackupStore, catalog: &Catalog) -> BTreeSet<String> {
     let mut damaged = history.damaged.get(&catalog.location).cloned().unwrap_or_default();
     for backup in catalog.backups() {
         if store.evident_damage(backup).is_some() {

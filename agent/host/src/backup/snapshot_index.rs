@@ -10,13 +10,13 @@ use std::fs;
 use blixard_model::types::{InstanceId, NodeName, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::catalog::{BackupMetadata, Entry};
+use super::catalog::{BackupMetadata, CatalogEntry};
 use super::error::OperationError;
-use super::targets::Store as _;
+use super::targets::BackupStore as _;
 use super::targets::directory::{DirectoryStore, is_snapshot_name};
 use crate::volumes::VolumeDir;
 use crate::volumes::note::{IndexEntry, Note};
-use crate::volumes::progress::Progress;
+use crate::volumes::progress::VolumeProgress;
 
 /// What one host knows of an instance's snapshots.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ pub type Listings = BTreeMap<NodeName, HostListing>;
 pub struct Located {
     pub stored: IndexEntry,
     /// Its name and its sequence number are unique among all hosts.
-    pub entry: Entry,
+    pub entry: CatalogEntry,
     pub damage: Option<String>,
     pub is_reachable: bool,
 }
@@ -55,13 +55,13 @@ impl HostListing {
     /// Their directory cannot be read.
     pub fn read(volumes: &VolumeDir, instance: &InstanceId) -> Result<Self, OperationError> {
         let store = DirectoryStore::snapshots(volumes, instance);
-        let describe = |entry: &Entry| OwnSnapshot {
+        let describe = |entry: &CatalogEntry| OwnSnapshot {
             name: entry.name.clone(),
             sequence: entry.sequence,
             metadata: entry.metadata.clone().map(|known| serde_json::to_string(&known).expect("its keys are strings")),
             damage: entry.readable().ok().and_then(|snapshot| store.evident_damage(snapshot)),
         };
-        let own = store.catalog(&Progress::default())?.entries().iter().map(describe).collect();
+        let own = store.catalog(&VolumeProgress::default())?.entries().iter().map(describe).collect();
         let note = volumes.read_note(&instance.to_string()).or_else(|| note_of_copy(volumes, instance));
         Ok(Self { own, index: note.unwrap_or_default().snapshots })
     }
@@ -90,7 +90,7 @@ impl HostListing {
                     .filter(|known| known.before_update)
                     .find_map(|known| known.runner.clone()),
             };
-            let entry = Entry { name: own.name.clone(), sequence: own.sequence, metadata };
+            let entry = CatalogEntry { name: own.name.clone(), sequence: own.sequence, metadata };
             Located { stored, entry, damage: own.damage.clone(), is_reachable: true }
         };
         self.own.iter().filter(|own| is_snapshot_name(&own.name)).map(locate).collect()
@@ -169,7 +169,7 @@ fn indexed_on(listings: &Listings, host: &NodeName) -> VecDeque<Located> {
     let known = known.filter(|stored| stored.host == *host && is_snapshot_name(&stored.name));
     let by_position: BTreeMap<_, _> = known.map(|stored| ((stored.sequence, &stored.name), stored)).collect();
     let locate = |stored: &IndexEntry| Located {
-        entry: Entry {
+        entry: CatalogEntry {
             name: stored.name.clone(),
             sequence: stored.sequence,
             metadata: Err(format!("{host} is unreachable")),

@@ -2,12 +2,12 @@
 
 use blixard_model::types::StorePath;
 
-use super::capture::Purpose;
+use super::capture::CapturePurpose;
 use super::catalog::{Backup, BackupMetadata, Catalog};
 use super::error::OperationError;
 use super::operation::{Made, Operation};
 use super::snapshot_index::Listings;
-use super::targets::Store as _;
+use super::targets::BackupStore as _;
 use super::targets::directory::{DirectoryStore, is_snapshot_name};
 
 /// Maximum number of snapshots of an instance. One before an update is taken even beyond it.
@@ -36,7 +36,7 @@ impl Operation<'_> {
             None => catalog.free_name(self.now, ""),
         };
         let describe = |metadata: &mut BackupMetadata| metadata.sequence = catalog.last_sequence() + 1;
-        self.copy_to(&mut store, &name, Purpose::Snapshot, describe).inspect(|_| self.index_own_snapshots())
+        self.copy_to(&mut store, &name, CapturePurpose::Snapshot, describe).inspect(|_| self.index_own_snapshots())
     }
 
     /// Takes the snapshot that precedes an update. Of the earlier ones, keeps only the one that a rollback to
@@ -50,7 +50,7 @@ impl Operation<'_> {
         let catalog = self.prune_update_snapshots(&mut store, rollback_runner, None)?;
 
         let name = catalog.free_name(self.now, BEFORE_UPDATE_PREFIX);
-        let made = self.copy_to(&mut store, &name, Purpose::Snapshot, |metadata| {
+        let made = self.copy_to(&mut store, &name, CapturePurpose::Snapshot, |metadata| {
             metadata.sequence = catalog.last_sequence() + 1;
             metadata.before_update = true;
         })?;

@@ -8,12 +8,12 @@ use std::fs::File;
 use std::path::Path;
 
 use super::capture::Capture;
-use super::capture::bitmaps::Tracking;
-use super::catalog::{Backup, BackupMetadata, Catalog, Entry};
+use super::capture::bitmaps::TrackingBitmaps;
+use super::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry};
 use super::error::OperationError;
 use crate::volumes::checksum::Checksum;
-use crate::volumes::copy::Disk;
-use crate::volumes::progress::Progress;
+use crate::volumes::copy::ReadableDisk;
+use crate::volumes::progress::VolumeProgress;
 
 /// When a new backup may share the data of an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,7 +25,7 @@ pub enum Reuse {
 
 /// A store lists only complete backups. If a writer is killed, the next one removes what it left.
 #[expect(clippy::missing_errors_doc, reason = "each method fails if the store cannot be read or written")]
-pub trait Store {
+pub trait BackupStore {
     /// Returns the store's path on this host, if it has one.
     fn local_path(&self) -> Option<&Path>;
 
@@ -40,10 +40,10 @@ pub trait Store {
     /// Returns where the backup `name` is, as shown to users.
     fn location_of(&self, name: &str) -> String;
 
-    fn catalog(&self, progress: &Progress) -> Result<Catalog, OperationError>;
+    fn catalog(&self, progress: &VolumeProgress) -> Result<Catalog, OperationError>;
 
     /// Gets ready for [`Self::write`] and [`Self::remove`], and returns the catalog.
-    fn open_for_writing(&mut self, progress: &Progress) -> Result<Catalog, OperationError>;
+    fn open_for_writing(&mut self, progress: &VolumeProgress) -> Result<Catalog, OperationError>;
 
     /// Makes the next backup share data with `base`, if the store is incremental. Returns a warning if it cannot.
     fn build_on(&mut self, _base: Option<Backup<'_>>, _: Reuse) -> Option<String> {
@@ -51,7 +51,7 @@ pub trait Store {
     }
 
     /// Returns the bitmaps that the capture for the next backup needs.
-    fn tracking(&self) -> Option<&Tracking> {
+    fn tracking(&self) -> Option<&TrackingBitmaps> {
         None
     }
 
@@ -65,7 +65,7 @@ pub trait Store {
         name: &str,
         metadata: BackupMetadata,
         capture: &mut Capture<'_>,
-        progress: &Progress,
+        progress: &VolumeProgress,
     ) -> Result<BackupMetadata, OperationError>;
 
     /// Returns why a backup cannot be restored, if that shows without reading it.
@@ -79,7 +79,7 @@ pub trait Store {
     }
 
     /// Repairs the data that `damaged` has in common with `source`. Returns whether anything was repaired.
-    fn repair(&self, _damaged: Backup<'_>, _source: Backup<'_>, _: &Progress) -> Result<bool, OperationError> {
+    fn repair(&self, _damaged: Backup<'_>, _source: Backup<'_>, _: &VolumeProgress) -> Result<bool, OperationError> {
         Ok(false)
     }
 
@@ -96,20 +96,24 @@ pub trait Store {
         backup: Backup<'_>,
         image: &str,
         target: Option<&File>,
-        progress: &Progress,
+        progress: &VolumeProgress,
     ) -> Result<Option<Checksum>, OperationError>;
 
     /// Opens an image for random access, or returns `None` if it must be [read](Self::read) into a file first. Only pieces
     /// are compared with their checksums.
-    fn open_in_place(&self, _: Backup<'_>, _image: &str) -> Result<Option<Box<dyn Disk + Send>>, OperationError> {
+    fn open_in_place(
+        &self,
+        _: Backup<'_>,
+        _image: &str,
+    ) -> Result<Option<Box<dyn ReadableDisk + Send>>, OperationError> {
         Ok(None)
     }
 
     /// Returns the names of those of `backups` that the store's own policy keeps.
-    fn kept_by_policy(&self, _backups: &[Backup<'_>], _: &Progress) -> Result<BTreeSet<String>, OperationError> {
+    fn kept_by_policy(&self, _backups: &[Backup<'_>], _: &VolumeProgress) -> Result<BTreeSet<String>, OperationError> {
         Ok(BTreeSet::new())
     }
 
     /// Removes entries of the last catalog.
-    fn remove(&mut self, entries: &[&Entry], progress: &Progress) -> Result<(), OperationError>;
+    fn remove(&mut self, entries: &[&CatalogEntry], progress: &VolumeProgress) -> Result<(), OperationError>;
 }

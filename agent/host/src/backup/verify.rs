@@ -5,31 +5,31 @@
 
 use std::collections::BTreeSet;
 
-use super::catalog::{Backup, Catalog, Entry};
+use super::catalog::{Backup, Catalog, CatalogEntry};
 use super::error::OperationError;
 use super::operation::Operation;
-use super::targets::Store;
+use super::targets::BackupStore;
 use super::targets::restic::error::ResticError;
 use crate::volumes::backup_history::BackupHistory;
-use crate::volumes::progress::Step;
+use crate::volumes::progress::VolumeStep;
 
 /// The backups to verify.
 #[derive(Clone, Copy, Debug)]
-pub enum Selection<'a> {
+pub enum BackupSelection<'a> {
     All,
     Latest,
     Named(&'a str),
 }
 
 /// A backup, and why it cannot be restored if that is known.
-pub type Verdict = (Entry, Option<String>);
+pub type BackupVerdict = (CatalogEntry, Option<String>);
 
 impl Operation<'_> {
     /// Returns all backups, oldest first, with the damage that is known without reading their images.
     ///
     /// # Errors
     /// The store cannot be read.
-    pub fn list(&self, store: &dyn Store) -> Result<Vec<Verdict>, OperationError> {
+    pub fn list(&self, store: &dyn BackupStore) -> Result<Vec<BackupVerdict>, OperationError> {
         let catalog = store.catalog(self.progress)?;
         // The name is probably mistyped.
         if self.volumes.read_note(&self.instance.to_string()).is_none() && catalog.entries().is_empty() {
@@ -39,18 +39,18 @@ impl Operation<'_> {
     }
 
     /// Returns an entry with the damage that is known without reading its images.
-    pub fn known_verdict(&self, store: &dyn Store, entry: &Entry) -> Verdict {
+    pub fn known_verdict(&self, store: &dyn BackupStore, entry: &CatalogEntry) -> BackupVerdict {
         let has_failed = self.history().damaged.get(&store.location()).is_some_and(|all| all.contains(&entry.name));
         let damage = entry.readable().err().or(has_failed.then_some("it failed verification"));
         (entry.clone(), damage.map(str::to_owned).or_else(|| store.evident_damage(entry.readable().ok()?)))
     }
 
     /// Returns whether a backup may share the damage of another, and has not been read since that was found.
-    pub fn is_unverified(&self, store: &dyn Store, name: &str) -> bool {
+    pub fn is_unverified(&self, store: &dyn BackupStore, name: &str) -> bool {
         self.is_unverified_in(&self.history(), store, name)
     }
 
-    pub(super) fn is_unverified_in(&self, history: &BackupHistory, store: &dyn Store, name: &str) -> bool {
+    pub(super) fn is_unverified_in(&self, history: &BackupHistory, store: &dyn BackupStore, name: &str) -> bool {
         let location = store.location();
         let is_suspect = self.is_target_damaged || history.damaged.contains_key(&location);
         store.deduplicates() && history.read_since_damage.get(&location).map_or(is_suspect, |read| !read.contains(name))
@@ -60,7 +60,11 @@ impl Operation<'_> {
     ///
     /// # Errors
     /// The store cannot be read, or has no such backup.
-    pub fn verify(&self, store: &dyn Store, selection: Selection<'_>) -> Result<Vec<Verdict>, OperationError> {
+    pub fn verify(
+        &self,
+        store: &dyn BackupStore,
+        selection: BackupSelection<'_>,
+    ) -> Result<Vec<BackupVerdict>, OperationError> {
         let before = self.history();
         let catalog = store.catalog(self.progress);
         self.record_presence(store, &before, &catalog)?;
@@ -73,7 +77,7 @@ impl Operation<'_> {
     }
 
     /// Reads a backup that was just made, or that retention relies on.
-    pub(super) fn read_back(&self, store: &dyn Store, name: &str) -> Result<(), OperationError> {
+    pub(super) fn read_back(&self, store: &dyn BackupStore, name: &str) -> Result<(), OperationError> {
         let catalog = store.catalog(self.progress)?;
         match self.verify_entries(store, &catalog, &[catalog.find(name)?])?.pop() {
             Some((entry, Some(reason))) if store.deduplicates() => {
@@ -87,9 +91,9 @@ impl Operation<'_> {
     /// Repairs the damaged backups with the data of `source`. Only a verification then ends the report of their damage.
     pub(super) fn repair_from(
         &self,
-        store: &dyn Store,
+        store: &dyn BackupStore,
         catalog: &Catalog,
-        source: &Entry,
+        source: &CatalogEntry,
     ) -> Result<(), OperationError> {
         let Ok(source) = source.readable() else { return Ok(()) };
         let names = self.history().damaged.remove(&catalog.location).unwrap_or_default();
@@ -108,7 +112,7 @@ impl Operation<'_> {
     /// Remembers the damage that a read of `backup` has failed with, if any.
     pub(super) fn record_damage(
         &self,
-        store: &dyn Store,
+        store: &dyn BackupStore,
         backup: Backup<'_>,
         error: &OperationError,
     ) -> Result<(), OperationError> {
@@ -123,7 +127,7 @@ impl Operation<'_> {
     }
 
     /// Returns the value of [`BackupHistory::made_in`] for a backup in `store`.
-    pub(super) fn scope_of(&self, store: &dyn Store) -> String {
+    pub(super) fn scope_of(&self, store: &dyn BackupStore) -> String {
         store.shared_name().unwrap_or_else(|| self.node.to_string())
     }
 
@@ -131,7 +135,7 @@ impl Operation<'_> {
     /// from before the listing, which may lack a backup that was made meanwhile.
     pub(super) fn record_presence(
         &self,
-        store: &dyn Store,
+        store: &dyn BackupStore,
         before: &BackupHistory,
         listed: &Result<Catalog, OperationError>,
     ) -> Result<(), OperationError> {
@@ -175,32 +179,36 @@ impl Operation<'_> {
         })
     }
 
-    fn select<'a>(&self, catalog: &'a Catalog, selection: Selection<'_>) -> Result<Vec<&'a Entry>, OperationError> {
+    fn select<'a>(
+        &self,
+        catalog: &'a Catalog,
+        selection: BackupSelection<'_>,
+    ) -> Result<Vec<&'a CatalogEntry>, OperationError> {
         let all = catalog.entries().iter();
         Ok(match selection {
-            Selection::All => {
+            BackupSelection::All => {
                 // Another cluster verifies its own, and only it can replace them.
                 let has_own = all.clone().any(|entry| entry.metadata.is_ok() && !self.is_foreign(entry));
                 all.filter(|entry| !has_own || !self.is_foreign(entry)).collect()
             }
-            Selection::Latest => {
+            BackupSelection::Latest => {
                 let own = all.clone().rfind(|entry| entry.metadata.is_ok() && !self.is_foreign(entry));
                 let latest = own.or_else(|| all.clone().rfind(|entry| entry.metadata.is_ok()));
                 // An entry without metadata may be the latest.
                 all.filter(|entry| entry.metadata.is_err() || Some(*entry) == latest).collect()
             }
-            Selection::Named(name) => vec![catalog.find(name)?],
+            BackupSelection::Named(name) => vec![catalog.find(name)?],
         })
     }
 
     fn verify_entries(
         &self,
-        store: &dyn Store,
+        store: &dyn BackupStore,
         catalog: &Catalog,
-        entries: &[&Entry],
-    ) -> Result<Vec<Verdict>, OperationError> {
+        entries: &[&CatalogEntry],
+    ) -> Result<Vec<BackupVerdict>, OperationError> {
         let sizes = entries.iter().filter_map(|entry| Some(entry.readable().ok()?.metadata.total_bytes()));
-        self.progress.begin(Step::Verifying, sizes.fold(0, u64::saturating_add));
+        self.progress.begin(VolumeStep::Verifying, sizes.fold(0, u64::saturating_add));
         let mut verdicts = Vec::new();
         for entry in entries {
             verdicts.push(((*entry).clone(), self.find_damage(store, entry)?));
@@ -212,7 +220,7 @@ impl Operation<'_> {
         if verdicts.is_empty() { Err(catalog.empty().into()) } else { Ok(verdicts) }
     }
 
-    fn find_damage(&self, store: &dyn Store, entry: &Entry) -> Result<Option<String>, OperationError> {
+    fn find_damage(&self, store: &dyn BackupStore, entry: &CatalogEntry) -> Result<Option<String>, OperationError> {
         let backup = match entry.readable() {
             Ok(backup) => backup,
             Err(reason) => return Ok(Some(reason.to_owned())),
@@ -228,7 +236,7 @@ impl Operation<'_> {
     /// Stops trusting deduplicated backups if restic cannot read one, for a reason that may or may not be damage.
     fn record_failed_read(
         &self,
-        store: &dyn Store,
+        store: &dyn BackupStore,
         backup: Backup<'_>,
         error: &OperationError,
     ) -> Result<(), OperationError> {
@@ -244,9 +252,9 @@ impl Operation<'_> {
     /// Remembers `verdicts`, and which other backups share the damage that the store has found.
     pub(super) fn record(
         &self,
-        store: &dyn Store,
+        store: &dyn BackupStore,
         catalog: &Catalog,
-        verdicts: &[Verdict],
+        verdicts: &[BackupVerdict],
     ) -> Result<(), OperationError> {
         let mut damaged = BTreeSet::new();
         let mut intact = BTreeSet::new();

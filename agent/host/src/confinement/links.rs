@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use crate::files::fd_link;
 use crate::files::pinned::Pinned;
-use crate::files::resolve::{Link, ResolveError, Resolved, resolve};
+use crate::files::resolve::{ResolveError, Resolved, SymbolicLink, resolve};
 use crate::runner::host_paths::HostPaths;
 use crate::shell::word;
 
@@ -29,11 +29,11 @@ pub enum LinkError {
 
 /// A link that a hypervisor could have made.
 #[derive(Debug)]
-pub struct UntrustedLink(Link);
+pub struct UntrustedLink(SymbolicLink);
 
 impl UntrustedLink {
     pub fn description(&self) -> String {
-        let Link { path, target, .. } = &self.0;
+        let SymbolicLink { path, target, .. } = &self.0;
         format!("root does not own the link {} to {}, so a hypervisor could have made it", word(path), word(target))
     }
 
@@ -82,7 +82,7 @@ impl LinkPolicy {
     }
 
     /// Returns whether a link leads to a path that the runner names, and `path` is there or below it.
-    fn leads_above(&self, link: &Link, path: &Path) -> bool {
+    fn leads_above(&self, link: &SymbolicLink, path: &Path) -> bool {
         self.is_named(&link.target)
             && resolve(&link.target, |link| self.has_trusted_owner(link))
                 .is_ok_and(|named| path.starts_with(named.path))
@@ -139,14 +139,14 @@ impl LinkPolicy {
     }
 
     /// Returns the links directly in the working directory, apart from those that will be replaced.
-    pub(super) fn in_directory(&self) -> Vec<Link> {
+    pub(super) fn in_directory(&self) -> Vec<SymbolicLink> {
         let entries = self.directory.iter().flat_map(fs::read_dir).flatten().flatten();
         let paths = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_symlink()));
         let links = paths.filter_map(|entry| first_link(&entry.path()));
         links.filter(|link| !self.will_be_replaced(&link.path)).collect()
     }
 
-    fn is_trusted(&self, link: &Link) -> bool {
+    fn is_trusted(&self, link: &SymbolicLink) -> bool {
         if self.has_trusted_owner(link) {
             return true;
         }
@@ -156,7 +156,7 @@ impl LinkPolicy {
         self.is_inside(&link.path) && (stays_inside || is_in_store(&link.target) || self.is_named(&link.target))
     }
 
-    fn has_trusted_owner(&self, link: &Link) -> bool {
+    fn has_trusted_owner(&self, link: &SymbolicLink) -> bool {
         // sops-nix gives a link to the owner of its secret, in a directory in which no hypervisor can have made it.
         let is_out_of_reach = link.sole_writer.is_some_and(|writer| writer != self.vm_uid);
         link.owner == 0 || (!self.is_inside(&link.path) && (link.owner != self.vm_uid || is_out_of_reach))
@@ -168,7 +168,7 @@ impl LinkPolicy {
 }
 
 /// Returns the first link on the way to `path`, without following it.
-fn first_link(path: &Path) -> Option<Link> {
+fn first_link(path: &Path) -> Option<SymbolicLink> {
     match resolve(path, |_| false) {
         Err(ResolveError::Refused(link)) => Some(link),
         _ => None,
@@ -200,7 +200,7 @@ mod tests {
             ("/srv/a.img", "b.img", 990, false),
             ("/home/alice/disks", "/srv", 1000, true),
         ] {
-            let link = Link { path: path.into(), target: target.into(), owner, sole_writer: None };
+            let link = SymbolicLink { path: path.into(), target: target.into(), owner, sole_writer: None };
             assert_eq!(policy.is_trusted(&link), is_trusted, "{link:?}");
         }
     }

@@ -24,9 +24,9 @@ const STAGE: &str = "/tmp";
 const INERT: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
 
 /// The entries of a root by their canonical paths, so each directory comes before what is in it.
-pub type Layout = BTreeMap<PathBuf, Entry>;
+pub type RootLayout = BTreeMap<PathBuf, RootEntry>;
 
-pub enum Entry {
+pub enum RootEntry {
     /// What the host has at this path, with all that is or will be mounted below it.
     Host(Pinned),
     Link(PathBuf),
@@ -59,7 +59,7 @@ pub fn unshare(flags: UnshareFlags) -> io::Result<()> {
 
 /// Enters a root, whose entries must have been pinned in the thread's own namespace. After a failure, the thread sees what it
 /// saw before.
-pub fn enter(layout: Layout) -> Result<(), RootError> {
+pub fn enter(layout: RootLayout) -> Result<(), RootError> {
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC).map_err(io::Error::from)?;
     let layout = without_redundant(layout);
     let trees = clone_trees(&layout)?;
@@ -74,7 +74,7 @@ pub fn enter(layout: Layout) -> Result<(), RootError> {
 }
 
 /// Attaches all entries but the root. The host has allowed mounts by now, so an error is that of the entry.
-fn fill(layout: &Layout, trees: &BTreeMap<&Path, OwnedFd>) -> Result<(), RootError> {
+fn fill(layout: &RootLayout, trees: &BTreeMap<&Path, OwnedFd>) -> Result<(), RootError> {
     for (path, entry) in layout.iter().skip(1) {
         match attach(path, entry, trees) {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::PERM) => return Err(error.into()),
@@ -85,12 +85,12 @@ fn fill(layout: &Layout, trees: &BTreeMap<&Path, OwnedFd>) -> Result<(), RootErr
 }
 
 /// Removes what is shown within something that is shown, and what is hidden within something that is hidden.
-fn without_redundant(layout: Layout) -> Layout {
-    let mut kept = Layout::new();
+fn without_redundant(layout: RootLayout) -> RootLayout {
+    let mut kept = RootLayout::new();
     for (path, entry) in layout {
         let enclosing = enclosing(&kept, &path);
-        let is_visible = matches!(enclosing, Some(Entry::Host(_)));
-        let is_shown = matches!(entry, Entry::Host(_) | Entry::Link(_));
+        let is_visible = matches!(enclosing, Some(RootEntry::Host(_)));
+        let is_shown = matches!(entry, RootEntry::Host(_) | RootEntry::Link(_));
         if enclosing.is_none() || is_shown != is_visible {
             kept.insert(path, entry);
         }
@@ -99,44 +99,44 @@ fn without_redundant(layout: Layout) -> Layout {
 }
 
 /// Returns the hidden paths that are within something that is shown.
-pub fn covering(layout: &Layout) -> impl Iterator<Item = &Path> {
-    let hidden = layout.iter().filter(|(_, entry)| matches!(entry, Entry::Empty | Entry::Closed));
-    hidden.map(|(path, _)| path.as_path()).filter(|path| matches!(enclosing(layout, path), Some(Entry::Host(_))))
+pub fn covering(layout: &RootLayout) -> impl Iterator<Item = &Path> {
+    let hidden = layout.iter().filter(|(_, entry)| matches!(entry, RootEntry::Empty | RootEntry::Closed));
+    hidden.map(|(path, _)| path.as_path()).filter(|path| matches!(enclosing(layout, path), Some(RootEntry::Host(_))))
 }
 
-fn enclosing<'a>(layout: &'a Layout, path: &Path) -> Option<&'a Entry> {
+fn enclosing<'a>(layout: &'a RootLayout, path: &Path) -> Option<&'a RootEntry> {
     path.ancestors().skip(1).find_map(|ancestor| layout.get(ancestor))
 }
 
-fn clone_trees(layout: &Layout) -> io::Result<BTreeMap<&Path, OwnedFd>> {
+fn clone_trees(layout: &RootLayout) -> io::Result<BTreeMap<&Path, OwnedFd>> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH
         | OpenTreeFlags::AT_RECURSIVE;
     let mut trees = BTreeMap::new();
     for (path, entry) in layout {
-        if let Entry::Host(source) = entry {
+        if let RootEntry::Host(source) = entry {
             trees.insert(path.as_path(), open_tree(source, "", flags)?);
         }
     }
     Ok(trees)
 }
 
-fn attach(path: &Path, entry: &Entry, trees: &BTreeMap<&Path, OwnedFd>) -> io::Result<()> {
+fn attach(path: &Path, entry: &RootEntry, trees: &BTreeMap<&Path, OwnedFd>) -> io::Result<()> {
     let at = staged(path);
     match entry {
-        Entry::Host(source) => {
+        RootEntry::Host(source) => {
             create_mount_point(&at, source)?;
             match move_mount(&trees[path], "", CWD, &at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH) {
                 Err(Errno::NOENT) => copy_deleted(source, &at)?,
                 moved => moved?,
             }
         }
-        Entry::Link(target) => create_parent(&at).and_then(|()| symlink(target, &at))?,
-        Entry::Empty => cover(&at, || mount("blixard", &at, "tmpfs", INERT, c"mode=755"))?,
-        Entry::Closed => cover(&at, || mount_bind("/dev/null", &at))?,
-        Entry::SharedMemory => mount("shm", &at, "tmpfs", INERT, c"mode=1777")?,
-        Entry::Terminals => mount("devpts", &at, "devpts", MountFlags::NOSUID, c"newinstance,ptmxmode=666")?,
+        RootEntry::Link(target) => create_parent(&at).and_then(|()| symlink(target, &at))?,
+        RootEntry::Empty => cover(&at, || mount("blixard", &at, "tmpfs", INERT, c"mode=755"))?,
+        RootEntry::Closed => cover(&at, || mount_bind("/dev/null", &at))?,
+        RootEntry::SharedMemory => mount("shm", &at, "tmpfs", INERT, c"mode=1777")?,
+        RootEntry::Terminals => mount("devpts", &at, "devpts", MountFlags::NOSUID, c"newinstance,ptmxmode=666")?,
     }
     Ok(())
 }
@@ -171,8 +171,8 @@ fn cover(at: &Path, mount: impl Fn() -> Result<(), Errno>) -> Result<(), Errno> 
 
 /// Makes what is hidden read-only, or a runner could create a missing volume in memory. This also keeps `/dev/null` from
 /// opening in place of a closed file.
-fn seal(layout: &Layout) -> io::Result<()> {
-    for (path, _) in layout.iter().filter(|(_, entry)| matches!(entry, Entry::Empty | Entry::Closed)) {
+fn seal(layout: &RootLayout) -> io::Result<()> {
+    for (path, _) in layout.iter().filter(|(_, entry)| matches!(entry, RootEntry::Empty | RootEntry::Closed)) {
         mount_remount(staged(path), MountFlags::BIND | MountFlags::RDONLY | INERT, "")?;
     }
     Ok(())
@@ -208,14 +208,14 @@ mod tests {
 
     #[test]
     fn only_the_entries_that_change_what_is_visible_are_kept() {
-        let host = || Entry::Host(Pinned::open(Path::new("/")).unwrap());
+        let host = || RootEntry::Host(Pinned::open(Path::new("/")).unwrap());
         let layout = [
-            ("/", Entry::Empty),
-            ("/run/dbus", Entry::Empty),
+            ("/", RootEntry::Empty),
+            ("/run/dbus", RootEntry::Empty),
             ("/var", host()),
-            ("/var/link", Entry::Link("lib".into())),
-            ("/var/vms", Entry::Empty),
-            ("/var/vms/db-0/secret", Entry::Closed),
+            ("/var/link", RootEntry::Link("lib".into())),
+            ("/var/vms", RootEntry::Empty),
+            ("/var/vms/db-0/secret", RootEntry::Closed),
             ("/var/vms/web-0", host()),
             ("/var/vms/web-0/data.img", host()),
             ("/var/vms-old", host()),

@@ -41,7 +41,7 @@ pub fn open_pty() -> io::Result<(OwnedFd, OwnedFd)> {
 }
 
 /// Multiplexes a pty between its viewers and the journal.
-pub struct Console {
+pub struct SerialConsole {
     terminal: OwnedFd,
     viewers: Vec<Viewer>,
     scrollback: VecDeque<u8>,
@@ -59,7 +59,7 @@ struct Viewer {
     is_input_open: bool,
 }
 
-impl Console {
+impl SerialConsole {
     pub fn new(terminal: OwnedFd, settled_at: Instant) -> io::Result<Self> {
         ioctl_fionbio(&terminal, true)?;
         Ok(Self {

@@ -23,7 +23,7 @@ use sd_notify::NotifyState;
 
 use super::monitor::GuestMonitor;
 use super::rate_limit::LostLines;
-use super::serial::Console;
+use super::serial::SerialConsole;
 use crate::files::fd_passing;
 use crate::run_dir::{self, RunDir};
 
@@ -92,7 +92,7 @@ fn stored_terminals() -> io::Result<Vec<(String, OwnedFd)>> {
 
 struct VmConsole {
     unit: String,
-    console: Console,
+    console: SerialConsole,
     /// `None` once the guest has stopped.
     monitor: Option<GuestMonitor>,
 }
@@ -106,7 +106,7 @@ impl VmConsole {
             name.parse().ok().map(|instance| run_dir.vm_run(&instance))
         };
         let monitor = files.and_then(|files| GuestMonitor::open(&unit, files, Instant::now()));
-        Ok(Self { unit, console: Console::new(terminal, settled_at)?, monitor })
+        Ok(Self { unit, console: SerialConsole::new(terminal, settled_at)?, monitor })
     }
 
     /// Handles poll events. Returns whether the hypervisor still has the terminal open.

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
-use blixard_model::fence::{Action, Fence, FenceRefusal, FenceReply, FenceRequest, SliceState, Unable};
+use blixard_model::fence::{Fence, FenceAction, FenceRefusal, FenceReply, FenceRequest, SliceState, Unable};
 use blixard_model::types::{BootTime, LeaseTerms, Nonce};
 use rustix::process::Pid;
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::freezer::Freezer;
 use super::slice::{self, Slice};
-use super::systemd::Notifier;
+use super::systemd::FenceNotifier;
 use super::watchdog::Watchdog;
 use crate::fence::unsynced;
 
@@ -24,7 +24,7 @@ pub struct FenceProcess {
     /// The records of automatic instances whose writes may not have reached their shared storage.
     unsynced: PathBuf,
     watchdog: Box<dyn Watchdog>,
-    systemd: Notifier,
+    systemd: FenceNotifier,
     /// Why this process can never be armed, if so.
     unable: Option<Unable>,
 }
@@ -34,7 +34,7 @@ impl FenceProcess {
         slice: Slice,
         unsynced: PathBuf,
         watchdog: Box<dyn Watchdog>,
-        systemd: Notifier,
+        systemd: FenceNotifier,
         unable: Option<Unable>,
     ) -> Self {
         Self { fence: Fence::default(), slice, dying_units: None, freezer: None, unsynced, watchdog, systemd, unable }
@@ -70,15 +70,15 @@ impl FenceProcess {
         let step = self.fence.tick(now, slice);
 
         match step.action {
-            Action::Wait => {}
-            Action::Freeze => self.freezer = Some(Freezer::new(&self.slice)),
-            Action::KillUnfrozen => {
+            FenceAction::Wait => {}
+            FenceAction::Freeze => self.freezer = Some(Freezer::new(&self.slice)),
+            FenceAction::KillUnfrozen => {
                 let freezer = self.freezer.as_mut().expect("the fence freezes its slice first");
                 if let Err(error) = freezer.kill_unfrozen(&self.slice) {
                     self.systemd.warn(format!("cannot kill the VMs that did not freeze: {error}"));
                 }
             }
-            Action::Kill => {
+            FenceAction::Kill => {
                 self.freezer = None;
                 if let Err(error) = self.slice.kill() {
                     self.systemd.warn(format!("cannot kill the processes in {}: {error}", self.slice));
@@ -87,14 +87,14 @@ impl FenceProcess {
                     self.dying_units = self.slice.units().ok();
                 }
             }
-            Action::GenerateNonce => {
+            FenceAction::GenerateNonce => {
                 self.dying_units = None;
                 self.freezer = None;
                 let nonce = self.prepare_arming();
                 self.fence.ready(nonce);
                 self.systemd.ready();
             }
-            Action::Exit => {
+            FenceAction::Exit => {
                 // An earlier fence may have left the device running, and only an open device can be disarmed.
                 if self.unable.is_none()
                     && let Err(error) = self.watchdog.open()

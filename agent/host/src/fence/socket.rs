@@ -90,14 +90,14 @@ impl Listener {
     }
 
     /// Accepts pending connections, up to `MAX_CLIENTS`.
-    pub fn accept(&self, clients: &mut Vec<Client>, now: BootTime) {
+    pub fn accept(&self, clients: &mut Vec<FenceCaller>, now: BootTime) {
         while clients.len() < MAX_CLIENTS
             && let Ok(socket) = accept_with(&self.socket, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)
         {
             if let Ok(peer) = socket_peercred(&socket)
                 && peer.uid == self.owner
             {
-                clients.push(Client { socket, pid: peer.pid, deadline: now.after(REQUEST_READ_TIMEOUT) });
+                clients.push(FenceCaller { socket, pid: peer.pid, deadline: now.after(REQUEST_READ_TIMEOUT) });
             }
         }
     }
@@ -111,7 +111,7 @@ impl AsFd for Listener {
 
 /// A connected process, which may send one request.
 #[derive(Debug)]
-pub struct Client {
+pub struct FenceCaller {
     socket: OwnedFd,
     pub pid: Pid,
     /// The time at which the fence drops the connection.
@@ -120,7 +120,7 @@ pub struct Client {
 
 /// The result of one non-blocking read from a client.
 #[derive(Debug)]
-pub enum Received {
+pub enum SocketRead {
     Request(FenceRequest),
     /// A request that this fence is too old to decode.
     Unknown,
@@ -128,14 +128,14 @@ pub enum Received {
     Closed,
 }
 
-impl Client {
-    pub fn receive(&self) -> Received {
+impl FenceCaller {
+    pub fn receive(&self) -> SocketRead {
         let mut packet = [0; MAX_REQUEST_BYTES];
         match recv(&self.socket, &mut packet[..], RecvFlags::empty()) {
             Ok((_, length)) if length > 0 => postcard::from_bytes(&packet[..length.min(MAX_REQUEST_BYTES)])
-                .map_or(Received::Unknown, Received::Request),
-            Err(Errno::AGAIN | Errno::INTR) => Received::Pending,
-            _ => Received::Closed,
+                .map_or(SocketRead::Unknown, SocketRead::Request),
+            Err(Errno::AGAIN | Errno::INTR) => SocketRead::Pending,
+            _ => SocketRead::Closed,
         }
     }
 
@@ -146,7 +146,7 @@ impl Client {
     }
 }
 
-impl AsFd for Client {
+impl AsFd for FenceCaller {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }

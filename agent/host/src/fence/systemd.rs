@@ -13,7 +13,7 @@ use sd_notify::NotifyState;
 const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A non-blocking sender to the service manager, if there is one, and to the journal.
-pub struct Notifier {
+pub struct FenceNotifier {
     socket: Option<(UnixDatagram, OsString)>,
     journal: Box<dyn Write>,
     next_keepalive: BootTime,
@@ -23,7 +23,7 @@ pub struct Notifier {
     last_warning: String,
 }
 
-impl Notifier {
+impl FenceNotifier {
     /// Creates a notifier for `NOTIFY_SOCKET` and standard error. Undeliverable messages are dropped.
     pub fn from_env() -> Self {
         let _ = ioctl_fionbio(io::stderr(), true);

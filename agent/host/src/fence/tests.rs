@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, spawn};
 use std::time::{Duration, Instant};
 
-use blixard_model::fence::{FenceStatus, MAX_ALLOWED, Stage};
+use blixard_model::fence::{FenceStage, FenceStatus, MAX_ALLOWED};
 use blixard_model::types::{Generation, InstanceId, LeaseTerms, NodeEpoch, Nonce};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketType, connect, recv, send, socket};
 use rustix::process::{Pid, getpid};
@@ -124,7 +124,7 @@ impl Host {
             Slice::new(groups.0.path()),
             unsynced::directory(&RunDir::new(groups.0.path()), Failover::Automatic),
             Box::new(watchdog.clone()),
-            Notifier::new(Some(OsString::from(notify)), Box::new(io::sink())),
+            FenceNotifier::new(Some(OsString::from(notify)), Box::new(io::sink())),
             None,
         );
         Self { groups, watchdog, systemd, process }
@@ -148,7 +148,7 @@ impl Host {
         self.process.step(at(ms));
         self.process.step(at(ms));
         match self.stage(ms) {
-            Stage::Idle { nonce } => nonce,
+            FenceStage::Idle { nonce } => nonce,
             stage => panic!("{stage:?}"),
         }
     }
@@ -165,7 +165,7 @@ impl Host {
         self.request(ms, &FenceRequest::Start { instance: web(), generation: GENERATION })
     }
 
-    fn stage(&mut self, ms: u64) -> Stage {
+    fn stage(&mut self, ms: u64) -> FenceStage {
         match self.request(ms, &FenceRequest::Status) {
             FenceReply::Status(status) => status.stage,
             reply => panic!("{reply:?}"),
@@ -193,7 +193,7 @@ fn leftover_processes_are_killed_first_at_startup() {
     host.groups.run(&[getpid()]);
     host.process.step(at(0));
     assert!(host.groups.was_killed());
-    assert_eq!(host.stage(0), Stage::Clearing);
+    assert_eq!(host.stage(0), FenceStage::Clearing);
     assert!(!host.watchdog.0.lock().unwrap().is_open, "a watchdog left by an earlier fence keeps counting");
     assert!(!host.notifications().contains("READY=1"));
     host.groups.run(&[]);
@@ -298,7 +298,7 @@ fn an_unsupported_watchdog_timeout_is_reported_and_arming_is_not_retried() {
     );
     host.process.step(at(1_000));
     host.process.step(at(2_000));
-    assert!(matches!(host.stage(2_000), Stage::Unable(_)));
+    assert!(matches!(host.stage(2_000), FenceStage::Unable(_)));
     assert!(host.notifications().contains("cannot be armed"));
 }
 
@@ -355,7 +355,7 @@ impl RunningFence {
                 Slice::new(&root),
                 root.join("unsynced"),
                 Box::new(fake),
-                Notifier::new(None, Box::new(io::sink())),
+                FenceNotifier::new(None, Box::new(io::sink())),
                 None,
             );
             serve(process, &listener).unwrap();
@@ -376,7 +376,7 @@ impl RunningFence {
         let deadline = Instant::now() + WAIT_TIMEOUT;
         let nonce = loop {
             match self.request(&FenceRequest::Status) {
-                FenceReply::Status(FenceStatus { stage: Stage::Idle { nonce }, .. }) => break nonce,
+                FenceReply::Status(FenceStatus { stage: FenceStage::Idle { nonce }, .. }) => break nonce,
                 reply => assert!(Instant::now() < deadline, "{reply:?}"),
             }
         };

@@ -14,12 +14,12 @@ use crate::files::names_in;
 use crate::run_dir::{self, FileError, RunDir};
 
 /// The record of one run.
-pub struct Record {
+pub struct UnsyncedRecord {
     pub instance: InstanceId,
     pub path: PathBuf,
 }
 
-impl Record {
+impl UnsyncedRecord {
     /// Returns the name of the run: the instance and its start time, separated by a dot.
     pub fn name(&self) -> &str {
         self.path.file_stem().and_then(|stem| stem.to_str()).unwrap_or_default()
@@ -40,13 +40,13 @@ pub fn add(
     id: &InstanceId,
     failover: Failover,
     storage: &impl Serialize,
-) -> Result<Record, FileError> {
+) -> Result<UnsyncedRecord, FileError> {
     let path = directory(run_dir, failover).join(format!("{id}.{}.json", blixard_sys::boot_time::now().0));
-    run_dir::write(&path, storage).map(|()| Record { instance: id.clone(), path })
+    run_dir::write(&path, storage).map(|()| UnsyncedRecord { instance: id.clone(), path })
 }
 
 /// Returns the records of both failover modes.
-pub fn all(run_dir: &RunDir) -> io::Result<Vec<Record>> {
+pub fn all(run_dir: &RunDir) -> io::Result<Vec<UnsyncedRecord>> {
     let mut records = list(&directory(run_dir, Failover::Automatic))?;
     records.extend(list(&directory(run_dir, Failover::Manual))?);
     Ok(records)
@@ -62,11 +62,11 @@ pub fn is_empty(directory: &Path) -> bool {
     list(directory).is_ok_and(|records| records.is_empty())
 }
 
-fn list(directory: &Path) -> io::Result<Vec<Record>> {
+fn list(directory: &Path) -> io::Result<Vec<UnsyncedRecord>> {
     // A launcher that was killed before it renamed its temporary file has not started a hypervisor.
     let record = |name: String| {
         let instance = name.strip_suffix(".json")?.split_once('.')?.0.parse().ok()?;
-        Some(Record { instance, path: directory.join(&name) })
+        Some(UnsyncedRecord { instance, path: directory.join(&name) })
     };
     Ok(names_in(directory)?.into_iter().filter_map(record).collect())
 }

@@ -15,7 +15,7 @@ use super::pinned::Pinned;
 const MAX_LINKS: usize = 40;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Link {
+pub struct SymbolicLink {
     /// No parent of it is a link.
     pub path: PathBuf,
     pub target: PathBuf,
@@ -31,12 +31,12 @@ pub struct Resolved {
     /// Whether the path does not exist, so that `entry` is the directory in which a component is missing.
     pub is_missing: bool,
     /// The links that were followed.
-    pub links: Vec<Link>,
+    pub links: Vec<SymbolicLink>,
 }
 
 #[derive(Debug)]
 pub enum ResolveError {
-    Refused(Link),
+    Refused(SymbolicLink),
     Io(io::Error),
 }
 
@@ -46,7 +46,7 @@ impl From<io::Error> for ResolveError {
     }
 }
 
-impl Link {
+impl SymbolicLink {
     /// Reads the link `entry`, which is at `path` in `directory`.
     ///
     /// # Errors
@@ -62,7 +62,7 @@ impl Link {
 ///
 /// # Errors
 /// `may_follow` refuses a link, or a directory cannot be entered.
-pub fn resolve(path: &Path, may_follow: impl Fn(&Link) -> bool) -> Result<Resolved, ResolveError> {
+pub fn resolve(path: &Path, may_follow: impl Fn(&SymbolicLink) -> bool) -> Result<Resolved, ResolveError> {
     resolve_in(Pinned::open(Path::new("/"))?, path, may_follow)
 }
 
@@ -70,7 +70,11 @@ pub fn resolve(path: &Path, may_follow: impl Fn(&Link) -> bool) -> Result<Resolv
 ///
 /// # Errors
 /// As for [`resolve`].
-pub fn resolve_in(root: Pinned, path: &Path, may_follow: impl Fn(&Link) -> bool) -> Result<Resolved, ResolveError> {
+pub fn resolve_in(
+    root: Pinned,
+    path: &Path,
+    may_follow: impl Fn(&SymbolicLink) -> bool,
+) -> Result<Resolved, ResolveError> {
     let mut at = Resolved { path: "/".into(), entry: root, is_missing: false, links: Vec::new() };
     let mut parents = Vec::new();
     let mut remaining = steps_in_reverse(path);
@@ -91,7 +95,7 @@ pub fn resolve_in(root: Pinned, path: &Path, may_follow: impl Fn(&Link) -> bool)
             continue;
         }
 
-        let link = Link::read(at.path.join(name), &entry, &at.entry.metadata)?;
+        let link = SymbolicLink::read(at.path.join(name), &entry, &at.entry.metadata)?;
         if at.links.len() >= MAX_LINKS {
             return Err(io::Error::from(Errno::LOOP).into());
         }

@@ -21,7 +21,7 @@ use rustix::process::WaitOptions;
 use super::share_units::{ShareUnits, ShareUnitsError};
 use crate::confinement::Confinement;
 use crate::run_dir::RunDir;
-use crate::runner::{Runner, Share};
+use crate::runner::{Runner, VirtiofsShare};
 use crate::shell::word;
 
 /// The number of a directory's entries whose permissions are checked at each start.
@@ -50,7 +50,7 @@ pub enum DirectoryShareError {
     Wait(#[source] io::Error),
 }
 
-fn from_runner(runner: &Runner) -> Vec<(Share, PathBuf)> {
+fn from_runner(runner: &Runner) -> Vec<(VirtiofsShare, PathBuf)> {
     let with_daemon = |share| runner.directory_share_daemon(&share).map(|daemon| (share, daemon));
     runner.virtiofs_shares().into_iter().filter_map(with_daemon).collect()
 }
@@ -109,7 +109,7 @@ pub fn serve(runner: &Runner) -> Result<(), DirectoryShareError> {
 }
 
 /// Starts the daemon of a share in a view of its directory. The calling thread stays in that view.
-fn spawn_confined(share: &Share, daemon: &Path) -> io::Result<()> {
+fn spawn_confined(share: &VirtiofsShare, daemon: &Path) -> io::Result<()> {
     let socket = UnixListener::bind(&share.socket)?;
     let mut view = Confinement::of_system(rustix::process::getuid().as_raw());
     view.show(&share.source);

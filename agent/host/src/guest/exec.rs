@@ -17,11 +17,11 @@ use crate::hypervisor::guest_agent::GuestAgentError;
 use crate::shell::quoted;
 
 /// A bidirectional byte stream between a host and a guest.
-pub type GuestStream = Box<dyn Stream>;
+pub type GuestStream = Box<dyn ExecStream>;
 
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait ExecStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ExecStream for T {}
 
 /// Timeout for the first attempt to connect to one address. It is short, so that a stale address delays little.
 pub const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -75,14 +75,14 @@ pub enum ExecError {
 
 /// The SSH connection that a command uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Connection {
+pub enum ExecConnection {
     /// A connection that stays open between commands, which saves a handshake and a login record for each.
     Shared,
     /// A separate connection, for a command that is not retried.
     Dedicated,
 }
 
-impl Connection {
+impl ExecConnection {
     const fn connect_timeout(self, command_timeout: Duration) -> Duration {
         match self {
             Self::Shared => command_timeout,
@@ -100,7 +100,7 @@ pub async fn run(
     access: &GuestAccess,
     command: &str,
     timeout: Duration,
-    connection: Connection,
+    connection: ExecConnection,
 ) -> Result<(), ExecError> {
     if let Some(directory) = &access.guest_agent {
         return agent_exec::run(directory, command, timeout).await.map(drop);
@@ -126,7 +126,7 @@ pub async fn output(
     access: &GuestAccess,
     command: &str,
     timeout: Duration,
-    connection: Connection,
+    connection: ExecConnection,
 ) -> Result<String, ExecError> {
     if let Some(directory) = &access.guest_agent {
         // The guest agent returns only standard error.
@@ -134,7 +134,7 @@ pub async fn output(
     }
 
     let key = fs::read(&access.login).ok();
-    let socket = if connection == Connection::Shared
+    let socket = if connection == ExecConnection::Shared
         && let Some(key) = &key
     {
         // Named after the key, so that no run of the VM uses the dead connection of an earlier one.

@@ -31,7 +31,7 @@ type Mac = [u8; 6];
 
 /// Why the host cannot connect to a port of a guest.
 #[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
+pub enum GuestConnectError {
     #[error(
         "the address of {instance} is not known to its host\n\
          hint: declare the guest's address in `ready` or `live`, or first connect to the guest from its host"
@@ -91,7 +91,7 @@ pub fn addresses(vm: &VmUnit) -> Vec<SocketAddr> {
 ///
 /// # Errors
 /// Fails if the guest has no known address, or none accepts the connection.
-pub async fn connect(vm: &VmUnit, port: u16) -> Result<GuestStream, ConnectError> {
+pub async fn connect(vm: &VmUnit, port: u16) -> Result<GuestStream, GuestConnectError> {
     let port = network_port(port, Runner::of(&vm.runner).login_port());
     let mut addresses = addresses(vm);
     for address in &mut addresses {
@@ -106,15 +106,15 @@ pub async fn connect(vm: &VmUnit, port: u16) -> Result<GuestStream, ConnectError
         let has_own_address = has_own_address(&Runner::of(&vm.runner));
         addresses.retain(|address| has_own_address && !is_of_this_host(*address));
         if addresses.is_empty() {
-            return Err(ConnectError::NotForwarded { instance, ip: first, port });
+            return Err(GuestConnectError::NotForwarded { instance, ip: first, port });
         }
     }
 
     match connect_any(addresses).await {
         Some((_, Ok(connected))) => Ok(Box::new(connected)),
-        Some((at, Err(source))) => Err(ConnectError::NoPort { instance, at, source }),
-        None if guests::taps(vm).names().is_empty() => Err(ConnectError::NoTap { instance }),
-        None => Err(ConnectError::NoAddress { instance }),
+        Some((at, Err(source))) => Err(GuestConnectError::NoPort { instance, at, source }),
+        None if guests::taps(vm).names().is_empty() => Err(GuestConnectError::NoTap { instance }),
+        None => Err(GuestConnectError::NoAddress { instance }),
     }
 }
 
@@ -258,7 +258,7 @@ mod tests {
     async fn a_vm_without_a_tap_is_reported_as_such() {
         let runner = format!("/nix/store/{}-web", "a".repeat(32)).parse().unwrap();
         let error = connect(&VmUnit::new("web-0".parse().unwrap(), runner), 22).await.err().unwrap();
-        assert!(matches!(error, ConnectError::NoTap { .. }), "{error}");
+        assert!(matches!(error, GuestConnectError::NoTap { .. }), "{error}");
     }
 
     /// Returns a listener whose queue is full, so that the kernel drops further SYNs, and the connection that fills it.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use blixard_model::unit::GuestAccess;
 
-use super::exec::{self, Connection};
+use super::exec::{self, ExecConnection};
 use crate::shell::quoted;
 
 /// The numbers of units whose logs are read, and of lines for each.
@@ -74,7 +74,7 @@ async fn output(access: &GuestAccess, command: &str) -> Option<String> {
     if !exec::runs_commands(access) {
         return None;
     }
-    exec::output(access, command, TIMEOUT, Connection::Shared).await.ok()
+    exec::output(access, command, TIMEOUT, ExecConnection::Shared).await.ok()
 }
 
 #[cfg(test)]

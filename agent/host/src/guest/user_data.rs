@@ -26,7 +26,7 @@ const HEAD_BYTES: usize = 4096;
 const MAX_BRACKETS: usize = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Defect {
+pub enum UserDataDefect {
     NoHeader,
     ByteOrderMark,
     Utf16,
@@ -36,7 +36,7 @@ pub enum Defect {
     NotMapping,
 }
 
-impl fmt::Display for Defect {
+impl fmt::Display for UserDataDefect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoHeader => "it does not start with a header such as #cloud-config or #!",
@@ -54,21 +54,21 @@ impl fmt::Display for Defect {
 }
 
 /// Returns why cloud-init would ignore `data`. Templates, the parts of archives and huge files are not examined.
-pub fn defect(data: &[u8]) -> Option<Defect> {
+pub fn defect(data: &[u8]) -> Option<UserDataDefect> {
     if !data.starts_with(b"\x1f\x8b") {
         return of_text(data);
     }
     match input::read_bounded(MultiGzDecoder::new(data), limits::CLOUD_INIT) {
         Ok(text) if text.len() > limits::CLOUD_INIT.max => None,
         Ok(text) => of_text(&text),
-        Err(_) => Some(Defect::DamagedGzip),
+        Err(_) => Some(UserDataDefect::DamagedGzip),
     }
 }
 
-fn of_text(data: &[u8]) -> Option<Defect> {
+fn of_text(data: &[u8]) -> Option<UserDataDefect> {
     // The guest gets the file unchanged, and cloud-init finds no header after a byte order mark.
     if let Some((encoding, _)) = Encoding::for_bom(data) {
-        return Some(if encoding == UTF_8 { Defect::ByteOrderMark } else { Defect::Utf16 });
+        return Some(if encoding == UTF_8 { UserDataDefect::ByteOrderMark } else { UserDataDefect::Utf16 });
     }
 
     let text = String::from_utf8_lossy(data);
@@ -76,25 +76,25 @@ fn of_text(data: &[u8]) -> Option<Defect> {
     if head.is_empty() || head.contains("mime-version:") || OTHER_HEADERS.iter().any(|other| head.starts_with(other)) {
         None
     } else if head.starts_with("#cloud-config") {
-        str::from_utf8(data).map_or(Some(Defect::NotUtf8), of_yaml)
+        str::from_utf8(data).map_or(Some(UserDataDefect::NotUtf8), of_yaml)
     } else if head.contains('\0') {
-        Some(Defect::NotUtf8)
+        Some(UserDataDefect::NotUtf8)
     } else {
         // JSON cannot have a header, so a notice about Ignition's configuration could never be cleared.
-        (!(head.starts_with('{') && text.contains("\"ignition\""))).then_some(Defect::NoHeader)
+        (!(head.starts_with('{') && text.contains("\"ignition\""))).then_some(UserDataDefect::NoHeader)
     }
 }
 
 /// Checks only the syntax and the outermost value, because cloud-init also accepts repeated keys.
 #[expect(clippy::zero_sized_map_values, reason = "a set would be read from a sequence")]
-fn of_yaml(text: &str) -> Option<Defect> {
+fn of_yaml(text: &str) -> Option<UserDataDefect> {
     if text.matches(['[', '{']).count() > MAX_BRACKETS {
         return None;
     }
     if let Err(error) = serde_norway::from_str::<IgnoredAny>(text) {
-        return Some(Defect::InvalidYaml { line: error.location().map(|at| at.line()) });
+        return Some(UserDataDefect::InvalidYaml { line: error.location().map(|at| at.line()) });
     }
-    serde_norway::from_str::<Option<BTreeMap<String, IgnoredAny>>>(text).is_err().then_some(Defect::NotMapping)
+    serde_norway::from_str::<Option<BTreeMap<String, IgnoredAny>>>(text).is_err().then_some(UserDataDefect::NotMapping)
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use blixard_model::types::InstanceId;
 use serde::{Deserialize, Serialize};
 
 use super::notify_agent;
-use super::steps::{Step, StepLog};
+use super::steps::{MonitorStep, StepLog};
 use crate::files::probe::{Condition, probe};
 use crate::run_dir::{self, RunDir};
 use crate::volumes::mounts::mounted_instances;
@@ -89,7 +89,7 @@ impl Prober {
             self.found.mounts.entry(instance.clone()).or_default();
             spawned = spawned.and(self.spawn(root.join(instance.to_string()), Some(instance), now));
         }
-        self.log.check(Step::Probe, spawned);
+        self.log.check(MonitorStep::Probe, spawned);
     }
 
     fn spawn(&mut self, directory: PathBuf, mount: Option<InstanceId>, now: Instant) -> io::Result<()> {
@@ -127,7 +127,7 @@ impl Prober {
             false if published.has_fault() => run_dir::remove(&self.run_dir.file_systems()),
             _ => return,
         };
-        if self.log.check(Step::RecordDiskFaults, written).is_some() {
+        if self.log.check(MonitorStep::RecordDiskFaults, written).is_some() {
             eprintln!("blixard guest monitor: the file systems of the volumes are now {:?}", self.found);
         }
         notify_agent();

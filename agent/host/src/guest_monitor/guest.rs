@@ -1,6 +1,6 @@
 //! Monitors one run of one guest, on a thread of its own, so that a hung QEMU or file system delays no other guest.
 //!
-//! A poll gathers facts, computes what to change, and applies that. Each [`Step`] has its own result, and is skipped
+//! A poll gathers facts, computes what to change, and applies that. Each [`MonitorStep`] has its own result, and is skipped
 //! only if a fact that it needs is missing. Its records then stay as they are.
 
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use super::disks::{self, DiskHistory};
 use super::guest_io::{self, Limiter};
 use super::image::ImageWatch;
 use super::qemu::{self, Cause};
-use super::steps::{Step, StepLog};
+use super::steps::{MonitorStep, StepLog};
 use super::thaw::FreezeWatch;
 use super::{GuestFaults, notify_agent};
 use crate::account::{AccountIds, KVM_GROUP};
@@ -60,7 +60,7 @@ fn poll_until_exit(run_dir: &RunDir, installed: &InstalledVm) {
     let ids = AccountIds::lookup(&installed.account, Some(KVM_GROUP));
     let mut guest = MonitoredGuest::new(run_dir, installed);
     let joined = ids.and_then(|ids| ids.join_groups().map(|()| ids));
-    let Some(ids) = guest.log.check(Step::SwitchUser, joined) else { return };
+    let Some(ids) = guest.log.check(MonitorStep::SwitchUser, joined) else { return };
     let access = Access { ids, control };
 
     let mut round = 0;
@@ -134,7 +134,7 @@ impl<'a> MonitoredGuest<'a> {
     }
 
     fn poll(&mut self, access: &Access, round: u64) {
-        let Some(mut monitor) = self.log.check(Step::Connect, access.connect()) else { return };
+        let Some(mut monitor) = self.log.check(MonitorStep::Connect, access.connect()) else { return };
         let facts = self.gather(&mut monitor, round);
         self.apply(&mut monitor, &facts);
         // The remaining steps access file systems, which may hang.
@@ -147,21 +147,22 @@ impl<'a> MonitoredGuest<'a> {
     }
 
     fn gather(&mut self, monitor: &mut Monitor, round: u64) -> Facts {
-        self.log.check(Step::QueryHardware, self.image.query_hardware(monitor));
-        let stalled = self.log.check(Step::FindStalls, qemu::stalled_images(monitor));
+        self.log.check(MonitorStep::QueryHardware, self.image.query_hardware(monitor));
+        let stalled = self.log.check(MonitorStep::FindStalls, qemu::stalled_images(monitor));
         let is_stalled = stalled.as_ref().is_some_and(|images| !images.is_empty());
         if is_stalled {
             self.disks.note_stall();
         }
         let statistics = if is_stalled || round.is_multiple_of(POLLS_PER_COUNT) {
-            self.log.check(Step::CountIo, monitor.execute("query-blockstats", &json!({})))
+            self.log.check(MonitorStep::CountIo, monitor.execute("query-blockstats", &json!({})))
         } else {
             None
         };
         // The requests of an unnoticed stall would pass for errors that the guest has seen.
         if stalled.is_some()
             && let Some(statistics) = &statistics
-            && let Some(failures) = self.log.check(Step::CountFailures, qemu::failed_requests(monitor, statistics))
+            && let Some(failures) =
+                self.log.check(MonitorStep::CountFailures, qemu::failed_requests(monitor, statistics))
         {
             self.disks.note_failures(&self.installed.work_dir, failures);
         }
@@ -171,18 +172,18 @@ impl<'a> MonitoredGuest<'a> {
     /// Updates the guest's sleep states, devices and limits, and records its IO.
     fn apply(&mut self, monitor: &mut Monitor, facts: &Facts) {
         let id = &self.installed.unit.instance;
-        if self.log.check(Step::Wake, Holds::of(self.run_dir, id).wake_unless_held(monitor)) == Some(true) {
+        if self.log.check(MonitorStep::Wake, Holds::of(self.run_dir, id).wake_unless_held(monitor)) == Some(true) {
             eprintln!("blixard guest monitor: {id} had suspended itself, and was woken; disable sleep in the guest");
         }
-        self.log.check(Step::WithdrawSleep, self.image.withdraw_sleep(monitor));
-        self.log.check(Step::AttachUsb, self.image.attach_usb(monitor));
+        self.log.check(MonitorStep::WithdrawSleep, self.image.withdraw_sleep(monitor));
+        self.log.check(MonitorStep::AttachUsb, self.image.attach_usb(monitor));
         // A change of the limits waits for the requests in flight.
         if facts.stalled.as_ref().is_some_and(Vec::is_empty) {
             let limited = self.apply_limits(monitor);
-            self.log.check(Step::Limit, limited);
+            self.log.check(MonitorStep::Limit, limited);
         }
         if let Some(counters) = facts.counters {
-            self.log.check(Step::RecordIo, self.run_dir.vm_disk_io(id).write(&self.limiter.io_record(counters)));
+            self.log.check(MonitorStep::RecordIo, self.run_dir.vm_disk_io(id).write(&self.limiter.io_record(counters)));
         }
     }
 
@@ -196,16 +197,16 @@ impl<'a> MonitoredGuest<'a> {
     /// Records the guest's faults, and resumes it if its writes may succeed. Only the next poll shows whether they did.
     fn handle_stalls(&mut self, access: &Access, stalled: &[(PathBuf, Cause)]) {
         let examined = access.ids.with_user(|| disks::worst_stall(&self.installed.work_dir, stalled));
-        let Some(stall) = self.log.check(Step::ExamineStalls, examined) else { return };
+        let Some(stall) = self.log.check(MonitorStep::ExamineStalls, examined) else { return };
         let faults = self.disks.assess(stall.as_ref());
         if let Some(stall) = stall.filter(|stall| self.disks.should_resume(stall, Instant::now())) {
             let resumed = self.resume(access);
-            if self.log.check(Step::Resume, resumed) == Some(true) {
+            if self.log.check(MonitorStep::Resume, resumed) == Some(true) {
                 self.disks.note_resume(&stall, Instant::now());
             }
         }
         if let Some(faults) = faults {
-            self.log.check(Step::RecordDiskFaults, faults.record(self.run_dir, &self.installed.unit.instance));
+            self.log.check(MonitorStep::RecordDiskFaults, faults.record(self.run_dir, &self.installed.unit.instance));
         }
     }
 
@@ -226,8 +227,8 @@ impl<'a> MonitoredGuest<'a> {
             return;
         }
         let switched = access.ids.with_user(|| freeze.thaw_abandoned(work_dir, MONITOR_TIMEOUT));
-        if let Some(thawed) = self.log.check(Step::SwitchUser, switched) {
-            self.log.check(Step::Thaw, thawed);
+        if let Some(thawed) = self.log.check(MonitorStep::SwitchUser, switched) {
+            self.log.check(MonitorStep::Thaw, thawed);
         }
     }
 
@@ -235,9 +236,9 @@ impl<'a> MonitoredGuest<'a> {
         let id = &self.installed.unit.instance;
         if GuestFaults::read(self.run_dir, id).pause().is_none() {
             let examined = access.ids.with_user(|| self.image.examine_files(&self.installed.work_dir));
-            self.log.check(Step::ExamineImages, examined);
+            self.log.check(MonitorStep::ExamineImages, examined);
         }
-        self.log.check(Step::RecordImageFaults, self.image.record(self.run_dir, id));
+        self.log.check(MonitorStep::RecordImageFaults, self.image.record(self.run_dir, id));
     }
 }
 

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::qemu::image_of;
 use crate::hypervisor::qmp::{Monitor, MonitorError, all};
 use crate::import::BOOT_DISK;
-use crate::import::boot::{Firmware, Hardware};
+use crate::import::boot::{DiskHardware, Firmware};
 use crate::runner::declared_volumes::DeclaredVolume;
 
 /// The `firmware` of a machine without `-bios`.
@@ -16,7 +16,7 @@ const DEFAULT_BIOS: &str = "bios-256k.bin";
 #[derive(PartialEq, Eq, Debug, Default)]
 pub struct BootHardware {
     /// How the guest uses each image. Empty if it has a kernel or BIOS of its own, whose needs are unknown.
-    pub disks: Vec<(String, Hardware)>,
+    pub disks: Vec<(String, DiskHardware)>,
     pub has_cdrom: bool,
 }
 
@@ -35,7 +35,7 @@ pub fn query(monitor: &mut Monitor, volumes: &[DeclaredVolume]) -> Result<BootHa
             None => volume.sector_bytes,
         };
         let firmware = (volume.image == BOOT_DISK).then_some(firmware);
-        disks.push((volume.image.clone(), Hardware { firmware, sector_bytes }));
+        disks.push((volume.image.clone(), DiskHardware { firmware, sector_bytes }));
     }
     let has_cdrom = all(&drives).any(|drive| drive["tray_open"].is_boolean() && drive["inserted"].is_object());
     Ok(BootHardware { disks, has_cdrom })
@@ -63,7 +63,8 @@ mod tests {
             (json!({ "tray_open": false, "inserted": {} }), Firmware::Bios, true),
             (json!({ "tray_open": false }), Firmware::Bios, false),
         ] {
-            let disks = vec![(BOOT_DISK.to_owned(), Hardware { firmware: Some(firmware), sector_bytes: Some(4096) })];
+            let disks =
+                vec![(BOOT_DISK.to_owned(), DiskHardware { firmware: Some(firmware), sector_bytes: Some(4096) })];
             assert_eq!(queried("", DEFAULT_BIOS, &drive), BootHardware { disks, has_cdrom });
         }
         assert!(queried("/boot/linux", DEFAULT_BIOS, &json!({})).disks.is_empty());

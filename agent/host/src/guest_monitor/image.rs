@@ -14,9 +14,9 @@ use super::hardware::{self, BootHardware};
 use super::printable_error;
 use crate::files::pinned::Pinned;
 use crate::guest::usb;
-use crate::guest::user_data::{self, Defect};
+use crate::guest::user_data::{self, UserDataDefect};
 use crate::hypervisor::qmp::{Monitor, MonitorError};
-use crate::import::boot::{Layout, Mismatch, image_disks};
+use crate::import::boot::{BootLayout, Mismatch, image_disks};
 use crate::run_dir::{FileError, RunDir};
 use crate::runner::Runner;
 use crate::runner::declared_volumes::DeclaredVolume;
@@ -27,7 +27,7 @@ use crate::shell::word;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ImageFault {
     Disk { image: String, mismatch: Mismatch },
-    UserData { path: String, defect: Defect },
+    UserData { path: String, defect: UserDataDefect },
     UsbUnplugged { device: String },
     UsbRefused { device: String, reason: String },
 }
@@ -119,9 +119,9 @@ impl ImageWatch {
 }
 
 /// Returns `None` for a link, such as that to the copy of a guest that is arriving.
-fn layout_of(image: &Path) -> Option<Layout> {
+fn layout_of(image: &Path) -> Option<BootLayout> {
     let pinned = Pinned::open(image).ok().filter(|pinned| pinned.metadata.is_file())?;
-    Layout::of(&File::open(pinned.path()).ok()?, pinned.metadata.len()).ok()
+    BootLayout::of(&File::open(pinned.path()).ok()?, pinned.metadata.len()).ok()
 }
 
 fn examine_user_data(runner: &Runner) -> Option<ImageFault> {
@@ -151,14 +151,14 @@ mod tests {
 
     use super::*;
     use crate::import::BOOT_DISK;
-    use crate::import::boot::{Firmware, Hardware};
+    use crate::import::boot::{DiskHardware, Firmware};
     use crate::runner::tests::TestRunner;
 
     /// Returns the mismatches of a UEFI guest, while its boot disk has boot code or not.
     fn mismatches<const N: usize>(has_cdrom: bool, has_code: [bool; N]) -> [Option<Mismatch>; N] {
         let runner = TestRunner::with(&[]);
         let mut watch = ImageWatch::new(runner.clone());
-        let disks = vec![(BOOT_DISK.to_owned(), Hardware { firmware: Some(Firmware::Uefi), sector_bytes: None })];
+        let disks = vec![(BOOT_DISK.to_owned(), DiskHardware { firmware: Some(Firmware::Uefi), sector_bytes: None })];
         watch.boot = BootHardware { disks, has_cdrom };
         has_code.map(|has_code| {
             fs::write(runner.path().join(BOOT_DISK), [&[has_code.into()][..], &[0; 509], b"\x55\xaa"].concat())

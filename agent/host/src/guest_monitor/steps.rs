@@ -7,7 +7,7 @@ use blixard_sys::error_chain;
 
 /// Work that succeeds or fails on its own, and is attempted again at the next poll.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Step {
+pub enum MonitorStep {
     SwitchUser,
     Connect,
     FindStalls,
@@ -28,7 +28,7 @@ pub enum Step {
     Probe,
 }
 
-impl Step {
+impl MonitorStep {
     const fn action(self) -> &'static str {
         match self {
             Self::SwitchUser => "switch to the VM user",
@@ -62,7 +62,7 @@ impl Step {
 /// Logs once that a step fails, and once that it works again.
 pub struct StepLog {
     subject: String,
-    failures: BTreeMap<Step, u32>,
+    failures: BTreeMap<MonitorStep, u32>,
 }
 
 impl StepLog {
@@ -71,7 +71,7 @@ impl StepLog {
     }
 
     /// Handles the result of a step, and returns its value.
-    pub fn check<T>(&mut self, step: Step, result: Result<T, impl Error>) -> Option<T> {
+    pub fn check<T>(&mut self, step: MonitorStep, result: Result<T, impl Error>) -> Option<T> {
         let cause = result.as_ref().err().map(|error| error_chain(error));
         if let Some(message) = self.message(step, cause.as_deref()) {
             eprintln!("blixard guest monitor: {}: {message}", self.subject);
@@ -79,7 +79,7 @@ impl StepLog {
         result.ok()
     }
 
-    fn message(&mut self, step: Step, cause: Option<&str>) -> Option<String> {
+    fn message(&mut self, step: MonitorStep, cause: Option<&str>) -> Option<String> {
         let Some(cause) = cause else {
             let failures = self.failures.remove(&step)?;
             return (failures >= step.logged_failure()).then(|| format!("can {} again", step.action()));
@@ -100,9 +100,9 @@ mod tests {
         let mut log = StepLog::new(String::new());
         let mut messages = Vec::new();
         for cause in [None, Some("busy"), Some("busy"), None, None] {
-            messages.extend(log.message(Step::Connect, cause));
-            messages.extend(log.message(Step::Limit, cause));
-            messages.extend(log.message(Step::Wake, None));
+            messages.extend(log.message(MonitorStep::Connect, cause));
+            messages.extend(log.message(MonitorStep::Limit, cause));
+            messages.extend(log.message(MonitorStep::Wake, None));
         }
         assert_eq!(messages, ["cannot set the disk limits: busy", "can set the disk limits again"]);
     }

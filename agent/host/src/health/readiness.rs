@@ -23,7 +23,7 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
 const SILENT_BOOT_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// The readiness of one guest.
-pub(super) struct Readiness {
+pub(super) struct GuestReadiness {
     /// The reported failure, or `None` while the guest is ready.
     pub unready: Option<Unready>,
     reported_at: Option<Instant>,
@@ -53,7 +53,7 @@ fn waiting_for(check: &HealthCheck) -> String {
     format!("waiting for the readiness check {check}")
 }
 
-impl Readiness {
+impl GuestReadiness {
     pub fn new(check: &HealthCheck, timing: CheckTiming, unready: Option<Unready>) -> Self {
         let has_passed = unready.as_ref().is_none_or(|unready| unready.was_ready);
         let waiting = waiting_for(check);
@@ -145,7 +145,7 @@ mod tests {
 
     /// A guest, and a clock that advances by the duration of each check and by the pause after it.
     struct Checked {
-        readiness: Readiness,
+        readiness: GuestReadiness,
         now: Instant,
     }
 
@@ -153,7 +153,7 @@ mod tests {
         fn new(is_ready: bool) -> Self {
             let check = "exec:check".parse().unwrap();
             let unready = initial(&check, if is_ready { InstancePhase::Running } else { InstancePhase::Starting });
-            Self { readiness: Readiness::new(&check, CheckTiming::default(), unready), now: Instant::now() }
+            Self { readiness: GuestReadiness::new(&check, CheckTiming::default(), unready), now: Instant::now() }
         }
 
         fn fail(&mut self, error: ExecError, seconds: u64) -> Duration {

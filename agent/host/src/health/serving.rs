@@ -6,7 +6,7 @@ use blixard_model::unit::GuestAccess;
 use futures_util::future::join_all;
 
 use super::CheckError;
-use crate::guest::exec::{self, Connection};
+use crate::guest::exec::{self, ExecConnection};
 
 /// Succeeds once the guest has booted. The default check has one exit status for a guest that boots and for a unit that
 /// starts later.
@@ -29,7 +29,7 @@ pub async fn still_serves(
     let has_booted = match error {
         CheckError::Broken(_) => true,
         CheckError::Starting(_) => {
-            is_past_start && exec::run(access, HAS_BOOTED, timeout, Connection::Shared).await.is_ok()
+            is_past_start && exec::run(access, HAS_BOOTED, timeout, ExecConnection::Shared).await.is_ok()
         }
         _ => is_past_start && !ports.is_empty(),
     };

@@ -18,7 +18,7 @@ use std::io;
 use std::path::PathBuf;
 
 use blixard_model::types::InstanceId;
-pub(crate) use connection::Connection;
+pub(crate) use connection::HoldConnection;
 use serde_json::json;
 
 use super::qmp::{Monitor, MonitorError};
@@ -52,20 +52,20 @@ pub(crate) enum Execution {
 }
 
 /// An exclusive connection to a hypervisor.
-pub(crate) trait Hypervisor {
+pub(crate) trait ConnectedHypervisor {
     fn execution(&mut self) -> io::Result<Execution>;
-    fn send(&mut self, request: Request) -> io::Result<()>;
+    fn send(&mut self, request: HoldRequest) -> io::Result<()>;
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Request {
+pub(crate) enum HoldRequest {
     Pause,
     Resume,
     Wake,
 }
 
 /// QEMU serves one client at a time.
-impl Hypervisor for Monitor {
+impl ConnectedHypervisor for Monitor {
     fn execution(&mut self) -> io::Result<Execution> {
         Ok(match self.execute("query-status", &json!({})).map_err(io::Error::other)?["status"].as_str() {
             Some("running") => Execution::Running,
@@ -75,11 +75,11 @@ impl Hypervisor for Monitor {
         })
     }
 
-    fn send(&mut self, request: Request) -> io::Result<()> {
+    fn send(&mut self, request: HoldRequest) -> io::Result<()> {
         let command = match request {
-            Request::Pause => "stop",
-            Request::Resume => "cont",
-            Request::Wake => "system_wakeup",
+            HoldRequest::Pause => "stop",
+            HoldRequest::Resume => "cont",
+            HoldRequest::Wake => "system_wakeup",
         };
         self.execute(command, &json!({})).map(drop).map_err(|error| match error {
             MonitorError::Unreachable { source, .. } => source,
@@ -133,7 +133,7 @@ impl<'a> Holds<'a> {
     }
 
     /// Records the hold of an operator or a backup, and pauses the guest. A refusal leaves the holds as they were.
-    pub(crate) fn take(self, hold: Hold, hypervisor: &mut impl Hypervisor) -> io::Result<()> {
+    pub(crate) fn take(self, hold: Hold, hypervisor: &mut impl ConnectedHypervisor) -> io::Result<()> {
         self.check_relay(hypervisor)?;
         if self.is_stopping() {
             return Err(io::Error::other("the VM is stopping"));
@@ -141,7 +141,7 @@ impl<'a> Holds<'a> {
         let is_new = !self.has(hold);
         // An empty file also fits into a full run directory.
         self.file(hold).map(File::create).transpose()?;
-        hypervisor.send(Request::Pause).inspect_err(|error| {
+        hypervisor.send(HoldRequest::Pause).inspect_err(|error| {
             // A pause that has timed out may yet take effect. The unit of a backup follows it with a resume.
             let has_timed_out = matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut);
             let is_pending = hold == Hold::Operator && has_timed_out;
@@ -152,7 +152,7 @@ impl<'a> Holds<'a> {
     }
 
     /// Ends a hold that is not the relay's. Returns whether it was the last, so that the guest was resumed.
-    pub(crate) fn release(self, hold: Hold, hypervisor: &mut impl Hypervisor) -> io::Result<bool> {
+    pub(crate) fn release(self, hold: Hold, hypervisor: &mut impl ConnectedHypervisor) -> io::Result<bool> {
         self.check_relay(hypervisor)?;
         let is_resumed = self.apply_without(hold, hypervisor)?;
         self.remove(hold).map(|()| is_resumed)
@@ -172,35 +172,35 @@ impl<'a> Holds<'a> {
     }
 
     /// Resumes the guest so that it can shut down.
-    pub(crate) fn override_for_stop(self, hypervisor: &mut impl Hypervisor) -> io::Result<()> {
+    pub(crate) fn override_for_stop(self, hypervisor: &mut impl ConnectedHypervisor) -> io::Result<()> {
         self.check_relay(hypervisor)?;
-        hypervisor.send(Request::Resume)?;
+        hypervisor.send(HoldRequest::Resume)?;
         wake(hypervisor).map(drop)
     }
 
     /// Wakes a guest that has suspended itself, because that is not a hold. Returns whether it did.
-    pub(crate) fn wake_unless_held(self, hypervisor: &mut impl Hypervisor) -> io::Result<bool> {
+    pub(crate) fn wake_unless_held(self, hypervisor: &mut impl ConnectedHypervisor) -> io::Result<bool> {
         if self.is_paused() || self.awaits_relay() { Ok(false) } else { wake(hypervisor) }
     }
 
-    fn apply_without(self, ending: Hold, hypervisor: &mut impl Hypervisor) -> io::Result<bool> {
+    fn apply_without(self, ending: Hold, hypervisor: &mut impl ConnectedHypervisor) -> io::Result<bool> {
         let recorded = [Hold::Operator, Hold::Backup, Hold::Mirror, Hold::Migration];
         if !recorded.into_iter().any(|hold| hold != ending && self.has(hold)) {
-            return hypervisor.send(Request::Resume).map(|()| true);
+            return hypervisor.send(HoldRequest::Resume).map(|()| true);
         }
         let execution = hypervisor.execution()?;
         // Only a resume takes QEMU out of the state of a sent guest.
         if execution == Execution::Sent {
-            hypervisor.send(Request::Resume)?;
+            hypervisor.send(HoldRequest::Resume)?;
         }
         if execution != Execution::Paused {
-            hypervisor.send(Request::Pause)?;
+            hypervisor.send(HoldRequest::Pause)?;
         }
         Ok(false)
     }
 
     /// Fails if the relay holds the guest, or is about to.
-    fn check_relay(self, hypervisor: &mut impl Hypervisor) -> io::Result<()> {
+    fn check_relay(self, hypervisor: &mut impl ConnectedHypervisor) -> io::Result<()> {
         if hypervisor.execution()? == Execution::Sent || self.has(Hold::Migration) {
             Err(io::Error::other("the VM is migrating"))
         } else if self.has(Hold::Mirror) {
@@ -215,10 +215,10 @@ impl<'a> Holds<'a> {
     }
 }
 
-fn wake(hypervisor: &mut impl Hypervisor) -> io::Result<bool> {
+fn wake(hypervisor: &mut impl ConnectedHypervisor) -> io::Result<bool> {
     let is_asleep = hypervisor.execution()? == Execution::Asleep;
     if is_asleep {
-        hypervisor.send(Request::Wake)?;
+        hypervisor.send(HoldRequest::Wake)?;
     }
     Ok(is_asleep)
 }

@@ -28,12 +28,12 @@ const STATUS_REPLY: [u8; 8] = [0x66, 0x8e, 0x33, 0xef, 0, 1, 0, 5];
 
 /// An open NBD export.
 #[derive(Debug)]
-pub struct Export {
+pub struct NbdExport {
     stream: UnixStream,
     pub bytes: u64,
 }
 
-impl Export {
+impl NbdExport {
     /// Performs the handshake and opens the export `name`.
     ///
     /// # Errors
@@ -69,14 +69,14 @@ pub struct Allocation {
 
 /// A range at the start of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Extent {
+pub struct NbdExtent {
     pub bytes: u64,
     pub is_zero: bool,
 }
 
 impl Allocation {
     /// # Errors
-    /// Fails like [`Export::open`], or if the server has no block status.
+    /// Fails like [`NbdExport::open`], or if the server has no block status.
     pub fn open(mut stream: UnixStream, name: &str) -> io::Result<Self> {
         let bytes = open_context(&mut stream, name, ALLOCATION_CONTEXT)?;
         Ok(Self { stream, bytes })
@@ -86,16 +86,16 @@ impl Allocation {
     ///
     /// # Errors
     /// Fails if the server returns an error or disconnects. The connection is then unusable.
-    pub fn extent(&mut self, at: u64) -> io::Result<Extent> {
+    pub fn extent(&mut self, at: u64) -> io::Result<NbdExtent> {
         let (bytes, state) = block_status(&mut self.stream, at..self.bytes)?;
-        Ok(Extent { bytes, is_zero: state & STATE_ZERO != 0 })
+        Ok(NbdExtent { bytes, is_zero: state & STATE_ZERO != 0 })
     }
 }
 
 /// Returns the ranges that are set in a dirty bitmap of the export `name`.
 ///
 /// # Errors
-/// Fails like [`Export::open`], or if the export lacks that bitmap.
+/// Fails like [`NbdExport::open`], or if the export lacks that bitmap.
 pub fn dirty_ranges(mut stream: UnixStream, name: &str, bitmap: &str) -> io::Result<Vec<Range<u64>>> {
     let end = open_context(&mut stream, name, &format!("qemu:dirty-bitmap:{bitmap}"))?;
     let mut ranges = Vec::new();
@@ -225,7 +225,7 @@ mod tests {
                 server.write_all(data).unwrap();
             }
         });
-        let mut export = Export::open(own, "disk").unwrap();
+        let mut export = NbdExport::open(own, "disk").unwrap();
         let mut chunk = [0; 4];
         export.read(7, &mut chunk).unwrap();
         assert_eq!((export.bytes, &chunk), (512, b"data"));

@@ -35,7 +35,7 @@ pub enum ShutdownError {
 }
 
 /// A running hypervisor.
-pub struct Hypervisor<'a> {
+pub struct RunningHypervisor<'a> {
     pub runner: &'a Runner,
     pub work_dir: &'a Path,
     /// The process of the runner, and a descriptor for it.
@@ -45,7 +45,7 @@ pub struct Hypervisor<'a> {
     pub processes: &'a dyn Fn() -> Vec<Pid>,
 }
 
-impl Hypervisor<'_> {
+impl RunningHypervisor<'_> {
     /// Returns how the shutdown has ended. The hypervisor has exited only if that is [`ExitCause::Shutdown`]. The calling
     /// thread must be the VM user's.
     pub fn shut_down(&self, deadline: Instant) -> Result<ExitCause, ShutdownError> {

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use blixard_model::types::{MAX_VM_NAME, VmName};
 
-use super::SourceError;
+use super::ImportSourceError;
 use crate::account::AccountError;
 use crate::volumes::VolumesError;
 
@@ -46,7 +46,7 @@ pub enum AdoptError {
     )]
     NoShare(String),
     #[error("cannot copy {name}")]
-    Copy { name: String, source: SourceError },
+    Copy { name: String, source: ImportSourceError },
     #[error("{0} was started during the copy\nhint: disable whatever starts it, and run the command again")]
     Restarted(String),
     #[error("the copies were removed before they became volumes\nhint: run the command again")]

@@ -7,7 +7,7 @@ use std::fs::File;
 
 use serde::{Deserialize, Serialize};
 
-use super::error::SourceError;
+use super::error::ImportSourceError;
 use super::fields::{has, read_at, slice};
 use super::format::HEAD_BYTES;
 use super::{BOOT_DISK, FIRMWARE_VARIABLES, partitions, superblock};
@@ -29,7 +29,7 @@ pub enum Firmware {
 
 /// How a guest uses a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Hardware {
+pub struct DiskHardware {
     /// `None` if the guest does not boot from the disk.
     pub firmware: Option<Firmware>,
     /// `None` stands for 512.
@@ -44,7 +44,7 @@ pub(crate) fn image_disks(runner: &Runner) -> Vec<DeclaredVolume> {
 }
 
 /// Returns how a guest will use a disk, as far as that is known while there is no QEMU to query.
-pub fn declared_hardware(runner: &Runner, image: &str) -> Option<Hardware> {
+pub fn declared_hardware(runner: &Runner, image: &str) -> Option<DiskHardware> {
     let script = runner.script();
     if BOOT_OVERRIDES.iter().any(|argument| script.contains(argument)) {
         return None;
@@ -52,12 +52,12 @@ pub fn declared_hardware(runner: &Runner, image: &str) -> Option<Hardware> {
     let disk = image_disks(runner).into_iter().find(|disk| disk.image == image)?;
     let volumes = runner.declared_volumes()?;
     let firmware = if find(&volumes, FIRMWARE_VARIABLES).is_some() { Firmware::Uefi } else { Firmware::Bios };
-    Some(Hardware { firmware: (image == BOOT_DISK).then_some(firmware), sector_bytes: disk.sector_bytes })
+    Some(DiskHardware { firmware: (image == BOOT_DISK).then_some(firmware), sector_bytes: disk.sector_bytes })
 }
 
 /// What a firmware finds on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Layout {
+pub struct BootLayout {
     has_boot_code: bool,
     /// Whether it has a file system that UEFI can read.
     has_uefi_volume: bool,
@@ -73,19 +73,19 @@ pub enum Mismatch {
     NoBootLoader,
 }
 
-impl Layout {
+impl BootLayout {
     /// Examines the first `bytes` of a raw disk.
     ///
     /// # Errors
     /// The disk cannot be read, or its GPT is damaged.
-    pub fn of(disk: &File, bytes: u64) -> Result<Self, SourceError> {
+    pub fn of(disk: &File, bytes: u64) -> Result<Self, ImportSourceError> {
         let table = partitions::read(&|at, length| read_at(disk, at, length), bytes)?;
-        let head = read_at(disk, 0, HEAD_BYTES).map_err(SourceError::Read)?;
+        let head = read_at(disk, 0, HEAD_BYTES).map_err(ImportSourceError::Read)?;
         // A hybrid ISO has its FAT file system in a file.
         let mut has_uefi_volume = superblock::read(&head).is_some_and(|found| matches!(found.kind, "vfat" | "iso9660"));
         let mut sector_bytes = table.sector_bytes;
         for partition in &table.partitions {
-            let start = read_at(disk, partition.from, HEAD_BYTES).map_err(SourceError::Read)?;
+            let start = read_at(disk, partition.from, HEAD_BYTES).map_err(ImportSourceError::Read)?;
             has_uefi_volume |= superblock::is_fat(&start);
             // An MBR does not state its unit, but a file system at this offset confirms it.
             sector_bytes = sector_bytes.or_else(|| superblock::read(&start).map(|_| partitions::SECTOR));
@@ -94,7 +94,7 @@ impl Layout {
         Ok(Self { has_boot_code: has_boot_code(&head), has_uefi_volume, has_partitions, sector_bytes })
     }
 
-    pub fn mismatch(self, hardware: Hardware) -> Option<Mismatch> {
+    pub fn mismatch(self, hardware: DiskHardware) -> Option<Mismatch> {
         let declared_bytes = hardware.sector_bytes.unwrap_or(partitions::SECTOR);
         match self.sector_bytes {
             Some(bytes) if bytes != declared_bytes => return Some(Mismatch::NeedsSectorBytes(bytes)),

@@ -10,17 +10,17 @@ use std::io::{self, BufRead as _, Seek as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use self::survey::Survey;
-use super::Contents;
-use super::error::SourceError;
-use super::program::{Program, memory_file, path_of};
+use self::survey::DirectorySurvey;
+use super::VolumeContents;
+use super::error::ImportSourceError;
+use super::program::{ImportProgram, memory_file, path_of};
 use super::workspace::Workspace;
 use crate::volumes::copy::disable_copy_on_write;
-use crate::volumes::progress::Step;
+use crate::volumes::progress::VolumeStep;
 
-const MKE2FS: Program = Program::new("mke2fs", "e2fsprogs");
-const DEBUGFS: Program = Program::new("debugfs", "e2fsprogs");
-const E2FSCK: Program = Program::new("e2fsck", "e2fsprogs");
+const MKE2FS: ImportProgram = ImportProgram::new("mke2fs", "e2fsprogs");
+const DEBUGFS: ImportProgram = ImportProgram::new("debugfs", "e2fsprogs");
+const E2FSCK: ImportProgram = ImportProgram::new("e2fsck", "e2fsprogs");
 /// The features are listed so that the host's `mke2fs.conf` cannot add one that the guest or the comparison lacks.
 const FEATURES: &str = "none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,64bit,flex_bg,sparse_super,\
                         large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
@@ -34,8 +34,8 @@ const SIZE_STEP_MIB: u64 = 256;
 const BYTES_PER_INODE: u64 = 16 << 10;
 
 /// Returns the space that a volume with the contents of `directory` needs on the host.
-pub fn needed_bytes(workspace: &Workspace<'_>, directory: &Path) -> Result<u64, SourceError> {
-    let survey = Survey::of(&directory.canonicalize().map_err(SourceError::Read)?, workspace)?;
+pub fn needed_bytes(workspace: &Workspace<'_>, directory: &Path) -> Result<u64, ImportSourceError> {
+    let survey = DirectorySurvey::of(&directory.canonicalize().map_err(ImportSourceError::Read)?, workspace)?;
     Ok(host_bytes(&survey, default_size_mib(&survey)))
 }
 
@@ -45,31 +45,31 @@ pub fn build(
     directory: &Path,
     size_mib: Option<u64>,
     target: &File,
-) -> Result<Contents, SourceError> {
-    let directory = directory.canonicalize().map_err(SourceError::Read)?;
-    let survey = Survey::of(&directory, workspace)?;
+) -> Result<VolumeContents, ImportSourceError> {
+    let directory = directory.canonicalize().map_err(ImportSourceError::Read)?;
+    let survey = DirectorySurvey::of(&directory, workspace)?;
 
     let size_mib = size_mib.unwrap_or_else(|| default_size_mib(&survey));
     let min_mib = survey.bytes.div_ceil(MIB).max(MIN_SIZE_MIB);
     if !(min_mib..=MAX_SIZE_MIB).contains(&size_mib) {
-        return Err(SourceError::Size { size_mib, min_mib, max_mib: MAX_SIZE_MIB });
+        return Err(ImportSourceError::Size { size_mib, min_mib, max_mib: MAX_SIZE_MIB });
     }
     workspace.ensure_room(host_bytes(&survey, size_mib))?;
 
     let built = populate(workspace, &directory, &survey, size_mib, target).and_then(|()| {
-        workspace.progress.begin(Step::Verifying, 0);
+        workspace.progress.begin(VolumeStep::Verifying, 0);
         check(workspace, target)?;
-        workspace.progress.begin(Step::Verifying, survey.file_bytes);
+        workspace.progress.begin(VolumeStep::Verifying, survey.file_bytes);
         compare::compare(&directory, target, workspace.progress)
     });
 
     // A change of the directory is reported first, because it also explains most failures of the build.
-    if Survey::of(&directory, workspace)?.version != survey.version {
-        return Err(SourceError::Changed);
+    if DirectorySurvey::of(&directory, workspace)?.version != survey.version {
+        return Err(ImportSourceError::Changed);
     }
     built?;
 
-    Ok(Contents {
+    Ok(VolumeContents {
         bytes: size_mib * MIB,
         file_system: Some("ext4".to_owned()),
         layout: None,
@@ -77,7 +77,7 @@ pub fn build(
     })
 }
 
-fn check(workspace: &Workspace<'_>, image: &File) -> Result<(), SourceError> {
+fn check(workspace: &Workspace<'_>, image: &File) -> Result<(), ImportSourceError> {
     let checked = workspace.wait(E2FSCK.start(|command| command.arg("-fn").arg(path_of(image)))?)?;
     if checked.status.success() {
         return Ok(());
@@ -86,28 +86,28 @@ fn check(workspace: &Workspace<'_>, image: &File) -> Result<(), SourceError> {
     let finding = checked.stdout.lines().map_while(Result::ok).find(|line| !line.starts_with("Pass "));
     let output = finding.map_or(checked.messages, |line| line.replace(char::is_control, " "));
     let hint = "check this host's disk, or try a newer mke2fs (`nix shell nixpkgs#e2fsprogs`)";
-    Err(SourceError::Failed { program: E2FSCK.name, output, hint })
+    Err(ImportSourceError::Failed { program: E2FSCK.name, output, hint })
 }
 
 /// Returns twice the size of the contents, so that the guest has room to work.
-fn default_size_mib(survey: &Survey) -> u64 {
+fn default_size_mib(survey: &DirectorySurvey) -> u64 {
     (survey.bytes.div_ceil(MIB) * 2).next_multiple_of(SIZE_STEP_MIB).min(MAX_SIZE_MIB)
 }
 
 /// The image is sparse, so it needs space only for the contents and for the metadata of its block groups.
-fn host_bytes(survey: &Survey, size_mib: u64) -> u64 {
+fn host_bytes(survey: &DirectorySurvey, size_mib: u64) -> u64 {
     survey.bytes + size_mib * MIB / 4096 + 2 * MIB
 }
 
 fn populate(
     workspace: &Workspace<'_>,
     directory: &Path,
-    survey: &Survey,
+    survey: &DirectorySurvey,
     size_mib: u64,
     target: &File,
-) -> Result<(), SourceError> {
+) -> Result<(), ImportSourceError> {
     disable_copy_on_write(target);
-    target.set_len(size_mib * MIB).map_err(SourceError::Write)?;
+    target.set_len(size_mib * MIB).map_err(ImportSourceError::Write)?;
     let inodes = (size_mib * MIB / BYTES_PER_INODE).max(2 * survey.entries + 16).to_string();
     let features = if survey.has_large_attributes { format!("{FEATURES},ea_inode") } else { FEATURES.to_owned() };
     let running = MKE2FS.start(|command| {
@@ -122,10 +122,10 @@ fn populate(
         workspace.wait(E2FSCK.start(|command| command.arg("-fy").arg(path_of(target)))?)?;
     }
 
-    let script = ownership_script(directory).map_err(SourceError::Read)?;
+    let script = ownership_script(directory).map_err(ImportSourceError::Read)?;
     let running = DEBUGFS.start(|command| command.args(["-w", "-f", "-"]).arg(path_of(target)).stdin(script))?;
     workspace.wait(running)?.require_success("check this host's disk")?;
-    target.sync_all().map_err(SourceError::Write)?;
+    target.sync_all().map_err(ImportSourceError::Write)?;
     // This is only advice to verify what is on the disk.
     _ = rustix::fs::fadvise(target, 0, None, rustix::fs::Advice::DontNeed);
     Ok(())

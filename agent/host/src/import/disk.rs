@@ -7,18 +7,18 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Stdio;
 
-use super::boot::Layout;
-use super::error::SourceError;
+use super::boot::BootLayout;
+use super::error::ImportSourceError;
 use super::fields::{be, has, index, le, read_at};
 use super::format::{FLATTEN, Format, HEAD_BYTES, detect};
 use super::partitions::{self, Partition};
-use super::program::{Program, path_of};
+use super::program::{ImportProgram, path_of};
 use super::workspace::Workspace;
-use super::{Contents, image, superblock};
+use super::{VolumeContents, image, superblock};
 use crate::shell::word;
-use crate::volumes::copy::{CopyError, FileDisk};
+use crate::volumes::copy::{FileDisk, ImageCopyError};
 
-const BLKID: Program = Program::new("blkid", "util-linux");
+const BLKID: ImportProgram = ImportProgram::new("blkid", "util-linux");
 /// How often a disk may have been compressed.
 const MAX_COMPRESSION_LAYERS: usize = 3;
 
@@ -35,7 +35,7 @@ const VHD_FOOTER_BYTES: usize = 512;
 
 /// The part of a disk that becomes the volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Selection {
+pub enum DiskSelection {
     /// A disk without partitions.
     FileSystem,
     Partition(usize),
@@ -45,7 +45,7 @@ pub enum Selection {
     FirmwareVariables,
 }
 
-impl Selection {
+impl DiskSelection {
     /// Returns the selection for a volume of a VM with a disk image.
     pub fn for_disk(image: &str) -> Self {
         if image == FIRMWARE_VARIABLES { Self::FirmwareVariables } else { Self::WholeDisk }
@@ -66,7 +66,7 @@ impl Origin {
         }
     }
 
-    fn decompressed(&self, program: Program, layer: usize) -> Self {
+    fn decompressed(&self, program: ImportProgram, layer: usize) -> Self {
         let file = format!("./decompressed-{layer}");
         Self { steps: format!("{}run `{} -dc < {} > {file}`, then ", self.steps, program.name, self.file), file }
     }
@@ -77,10 +77,10 @@ impl Origin {
     }
 
     /// Returns the format of the data that starts with `head`, unless it cannot be imported.
-    fn accept(&self, head: &[u8]) -> Result<Format, SourceError> {
+    fn accept(&self, head: &[u8]) -> Result<Format, ImportSourceError> {
         match detect(head) {
-            Format::Unsupported { what, hint } => Err(SourceError::Unsupported { what, hint: self.hint(hint) }),
-            Format::Dependent(other) => Err(SourceError::OtherFile { other, hint: self.hint(FLATTEN) }),
+            Format::Unsupported { what, hint } => Err(ImportSourceError::Unsupported { what, hint: self.hint(hint) }),
+            Format::Dependent(other) => Err(ImportSourceError::OtherFile { other, hint: self.hint(FLATTEN) }),
             format => Ok(format),
         }
     }
@@ -92,29 +92,29 @@ pub fn build(
     source: &File,
     is_pipe: bool,
     path: Option<&Path>,
-    selection: Selection,
-) -> Result<(File, Contents), SourceError> {
+    selection: DiskSelection,
+) -> Result<(File, VolumeContents), ImportSourceError> {
     let origin = Origin::of(path);
     let version = || source.metadata().map(|file| (file.len(), file.mtime(), file.mtime_nsec()));
-    let before = version().map_err(SourceError::Read)?;
+    let before = version().map_err(ImportSourceError::Read)?;
     let saved = is_pipe.then(|| save(workspace, source, &origin)).transpose()?;
     let unpacked = unpack(workspace, source, saved, origin, selection)?;
 
     let file = unpacked.as_ref().unwrap_or(source);
     let whole = FileDisk { file, from: 0, bytes: size(file)? };
     let (range, mut warnings) = match selection {
-        Selection::FileSystem => select(whole, None, is_pipe)?,
-        Selection::Partition(number) => select(whole, Some(number), is_pipe)?,
-        Selection::WholeDisk => (without_vhd_footer(whole)?, Vec::new()),
-        Selection::FirmwareVariables => (firmware_variables(whole)?, Vec::new()),
+        DiskSelection::FileSystem => select(whole, None, is_pipe)?,
+        DiskSelection::Partition(number) => select(whole, Some(number), is_pipe)?,
+        DiskSelection::WholeDisk => (without_vhd_footer(whole)?, Vec::new()),
+        DiskSelection::FirmwareVariables => (firmware_variables(whole)?, Vec::new()),
     };
     let file_system = match selection {
-        Selection::FileSystem | Selection::Partition(_) => examine(workspace, range, &mut warnings)?,
-        Selection::WholeDisk => check_whole_disk(range, &mut warnings).map(|()| None)?,
-        Selection::FirmwareVariables => None,
+        DiskSelection::FileSystem | DiskSelection::Partition(_) => examine(workspace, range, &mut warnings)?,
+        DiskSelection::WholeDisk => check_whole_disk(range, &mut warnings).map(|()| None)?,
+        DiskSelection::FirmwareVariables => None,
     };
     let bytes = range.bytes;
-    let layout = (selection == Selection::WholeDisk).then(|| Layout::of(file, bytes)).transpose()?;
+    let layout = (selection == DiskSelection::WholeDisk).then(|| BootLayout::of(file, bytes)).transpose()?;
     let is_whole = range.bytes == whole.bytes;
     let copied = if unpacked.is_some() && is_whole {
         None
@@ -124,20 +124,20 @@ pub fn build(
         workspace.copy_disk(range, &target)?;
         Some(target)
     };
-    if !is_pipe && version().map_err(SourceError::Read)? != before {
-        return Err(SourceError::Changed);
+    if !is_pipe && version().map_err(ImportSourceError::Read)? != before {
+        return Err(ImportSourceError::Changed);
     }
     Ok((
         copied.or(unpacked).expect("the source was copied or unpacked"),
-        Contents { bytes, file_system, layout, warnings },
+        VolumeContents { bytes, file_system, layout, warnings },
     ))
 }
 
 /// Saves the data of a pipe, unless its first bytes already rule it out.
-fn save(workspace: &Workspace<'_>, pipe: &File, origin: &Origin) -> Result<File, SourceError> {
+fn save(workspace: &Workspace<'_>, pipe: &File, origin: &Origin) -> Result<File, ImportSourceError> {
     let mut stream = workspace.guard(pipe);
     let mut head = Vec::new();
-    stream.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut head).map_err(CopyError::Read)?;
+    stream.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut head).map_err(ImageCopyError::Read)?;
     origin.accept(&head)?;
     workspace.save(&mut head.as_slice().chain(stream))
 }
@@ -148,11 +148,11 @@ fn unpack(
     source: &File,
     mut saved: Option<File>,
     mut origin: Origin,
-    selection: Selection,
-) -> Result<Option<File>, SourceError> {
+    selection: DiskSelection,
+) -> Result<Option<File>, ImportSourceError> {
     for layer in 1..=MAX_COMPRESSION_LAYERS + 1 {
         let file = saved.as_ref().unwrap_or(source);
-        match origin.accept(&read_at(file, 0, HEAD_BYTES).map_err(SourceError::Read)?)? {
+        match origin.accept(&read_at(file, 0, HEAD_BYTES).map_err(ImportSourceError::Read)?)? {
             Format::Compressed(_) if layer > MAX_COMPRESSION_LAYERS => break,
             Format::Compressed(program) => {
                 origin = origin.decompressed(program, layer);
@@ -165,18 +165,18 @@ fn unpack(
             _ => return Ok(saved),
         }
     }
-    Err(SourceError::Unsupported { what: "compressed more than 3 times", hint: origin.hint("use FILE") })
+    Err(ImportSourceError::Unsupported { what: "compressed more than 3 times", hint: origin.hint("use FILE") })
 }
 
 fn decompress(
     workspace: &Workspace<'_>,
     file: &File,
-    program: Program,
+    program: ImportProgram,
     origin: &Origin,
-    selection: Selection,
-) -> Result<File, SourceError> {
-    let mut input = file.try_clone().map_err(SourceError::Read)?;
-    input.rewind().map_err(SourceError::Read)?;
+    selection: DiskSelection,
+) -> Result<File, ImportSourceError> {
+    let mut input = file.try_clone().map_err(ImportSourceError::Read)?;
+    input.rewind().map_err(ImportSourceError::Read)?;
     // By default, zstd refuses the large windows that are common for disk images.
     let window = (program.name == "zstd").then_some("--long=31");
     let mut running = program.start(|command| command.arg("-dc").args(window).stdin(input).stdout(Stdio::piped()))?;
@@ -185,49 +185,49 @@ fn decompress(
     let finished = workspace.wait(running)?;
     // OpenWrt appends a signature to its images. The partition table still shows whether the disk is complete.
     let has_trailer =
-        selection == Selection::WholeDisk && program.name == "gzip" && finished.status.code() == Some(GZIP_WARNING);
+        selection == DiskSelection::WholeDisk && program.name == "gzip" && finished.status.code() == Some(GZIP_WARNING);
     if !finished.status.success() && !has_trailer {
         let hint = "copy it again, and check that the transfer succeeds".to_owned();
-        return Err(SourceError::Damaged { format: program.name, output: finished.messages, hint });
+        return Err(ImportSourceError::Damaged { format: program.name, output: finished.messages, hint });
     }
     Ok(saved)
 }
 
 /// Returns the size of a file or block device.
-fn size(mut file: &File) -> Result<u64, SourceError> {
-    match file.seek(SeekFrom::End(0)).map_err(SourceError::Read)? {
-        0 => Err(SourceError::Empty),
+fn size(mut file: &File) -> Result<u64, ImportSourceError> {
+    match file.seek(SeekFrom::End(0)).map_err(ImportSourceError::Read)? {
+        0 => Err(ImportSourceError::Empty),
         bytes => Ok(bytes),
     }
 }
 
 /// Returns `disk` without the footer of a fixed VHD. A guest would take that for the disk's last sector, where it
 /// expects the backup of its GPT.
-fn without_vhd_footer(disk: FileDisk<'_>) -> Result<FileDisk<'_>, SourceError> {
+fn without_vhd_footer(disk: FileDisk<'_>) -> Result<FileDisk<'_>, ImportSourceError> {
     let bytes = disk.bytes.saturating_sub(VHD_FOOTER_BYTES as u64);
-    let footer = read_at(disk.file, bytes, VHD_FOOTER_BYTES).map_err(SourceError::Read)?;
+    let footer = read_at(disk.file, bytes, VHD_FOOTER_BYTES).map_err(ImportSourceError::Read)?;
     let is_footer = footer.starts_with(b"conectix") && be(&footer, 48, 8) == bytes;
     Ok(if is_footer { FileDisk { bytes, ..disk } } else { disk })
 }
 
 /// Returns the firmware volume at the start of `disk`, whose header has its size.
-fn firmware_variables(disk: FileDisk<'_>) -> Result<FileDisk<'_>, SourceError> {
-    let header = read_at(disk.file, 0, 44).map_err(SourceError::Read)?;
+fn firmware_variables(disk: FileDisk<'_>) -> Result<FileDisk<'_>, ImportSourceError> {
+    let header = read_at(disk.file, 0, 44).map_err(ImportSourceError::Read)?;
     if !has(&header, 40, b"_FVH") || le(&header, 32, 8) != FIRMWARE_VARIABLES_BYTES {
         let hint = "omit this import, and add the boot entry in the firmware's menu".to_owned();
-        return Err(SourceError::Unsupported { what: "not the variable store of a 4 MiB OVMF firmware", hint });
+        return Err(ImportSourceError::Unsupported { what: "not the variable store of a 4 MiB OVMF firmware", hint });
     }
     if disk.bytes < FIRMWARE_VARIABLES_BYTES {
         let what = "the variable store".to_owned();
-        return Err(SourceError::Truncated { what, expected: FIRMWARE_VARIABLES_BYTES, found: disk.bytes });
+        return Err(ImportSourceError::Truncated { what, expected: FIRMWARE_VARIABLES_BYTES, found: disk.bytes });
     }
     Ok(FileDisk { bytes: FIRMWARE_VARIABLES_BYTES, ..disk })
 }
 
 /// Checks that a disk is as large as its partition table, or else its file system, says.
-fn check_whole_disk(disk: FileDisk<'_>, warnings: &mut Vec<String>) -> Result<(), SourceError> {
+fn check_whole_disk(disk: FileDisk<'_>, warnings: &mut Vec<String>) -> Result<(), ImportSourceError> {
     let table = partitions::read(&|at, length| read_at(disk.file, at, length), disk.bytes)?;
-    let head = read_at(disk.file, 0, HEAD_BYTES).map_err(SourceError::Read)?;
+    let head = read_at(disk.file, 0, HEAD_BYTES).map_err(ImportSourceError::Read)?;
     let (what, expected) = match superblock::read(&head) {
         _ if !table.partitions.is_empty() => ("the partitioned disk".to_owned(), table.disk_bytes),
         Some(found) => (format!("its {} file system", found.kind), found.bytes),
@@ -236,7 +236,7 @@ fn check_whole_disk(disk: FileDisk<'_>, warnings: &mut Vec<String>) -> Result<()
             return Ok(());
         }
     };
-    if expected > disk.bytes { Err(SourceError::Truncated { what, expected, found: disk.bytes }) } else { Ok(()) }
+    if expected > disk.bytes { Err(ImportSourceError::Truncated { what, expected, found: disk.bytes }) } else { Ok(()) }
 }
 
 /// Returns the range to import, and warnings about the rest of the disk.
@@ -244,7 +244,7 @@ fn select(
     disk: FileDisk<'_>,
     wanted: Option<usize>,
     is_pipe: bool,
-) -> Result<(FileDisk<'_>, Vec<String>), SourceError> {
+) -> Result<(FileDisk<'_>, Vec<String>), ImportSourceError> {
     let table = partitions::read(&|at, length| read_at(disk.file, at, length), disk.bytes)?;
     let chosen = table.partitions.iter().find(|partition| Some(partition.number) == wanted);
 
@@ -252,28 +252,28 @@ fn select(
         && chosen.end() > disk.bytes
     {
         let what = format!("partition {}", chosen.number);
-        return Err(SourceError::Truncated { what, expected: chosen.end(), found: disk.bytes });
+        return Err(ImportSourceError::Truncated { what, expected: chosen.end(), found: disk.bytes });
     }
     // An operator may shorten a file on purpose, but a pipe that ends early has failed.
     let is_short = table.disk_bytes > disk.bytes;
     if is_short && (is_pipe || chosen.is_none()) {
         let what = "the partitioned disk".to_owned();
-        return Err(SourceError::Truncated { what, expected: table.disk_bytes, found: disk.bytes });
+        return Err(ImportSourceError::Truncated { what, expected: table.disk_bytes, found: disk.bytes });
     }
 
     let Some(chosen) = chosen else {
         let is_partitioned = !table.partitions.is_empty();
         return match wanted {
-            None if is_partitioned => Err(SourceError::Partitions(list_partitions(disk.file, &table.partitions))),
+            None if is_partitioned => Err(ImportSourceError::Partitions(list_partitions(disk.file, &table.partitions))),
             None => Ok((disk, Vec::new())),
             Some(number) if is_partitioned => {
-                Err(SourceError::NoPartition { number, list: list_partitions(disk.file, &table.partitions) })
+                Err(ImportSourceError::NoPartition { number, list: list_partitions(disk.file, &table.partitions) })
             }
-            Some(number) => Err(SourceError::NotPartitioned(number)),
+            Some(number) => Err(ImportSourceError::NotPartitioned(number)),
         };
     };
     if chosen.bytes == 0 {
-        return Err(SourceError::Empty);
+        return Err(ImportSourceError::Empty);
     }
 
     let mut warnings = Vec::new();
@@ -311,10 +311,10 @@ fn examine(
     workspace: &Workspace<'_>,
     range: FileDisk<'_>,
     warnings: &mut Vec<String>,
-) -> Result<Option<String>, SourceError> {
+) -> Result<Option<String>, ImportSourceError> {
     let probed = probe_file_system(workspace, range)?;
 
-    let head = read_at(range.file, range.from, HEAD_BYTES.min(index(range.bytes))).map_err(SourceError::Read)?;
+    let head = read_at(range.file, range.from, HEAD_BYTES.min(index(range.bytes))).map_err(ImportSourceError::Read)?;
     let Some(found) = superblock::read(&head) else {
         warnings.push(match &probed {
             Some(kind) => format!("cannot check whether the {kind} file system is complete"),
@@ -326,7 +326,7 @@ fn examine(
     let kind = probed.as_deref().unwrap_or(found.kind);
     if found.bytes > range.bytes {
         let what = format!("its {kind} file system");
-        return Err(SourceError::Truncated { what, expected: found.bytes, found: range.bytes });
+        return Err(ImportSourceError::Truncated { what, expected: found.bytes, found: range.bytes });
     }
     if found.devices > 1 {
         warnings.push(format!("the {kind} file system spans {} devices; import the others too", found.devices));
@@ -335,7 +335,7 @@ fn examine(
 }
 
 /// Returns the type of the file system that `blkid` finds in `range`. Fails if it finds a container or swap space.
-fn probe_file_system(workspace: &Workspace<'_>, range: FileDisk<'_>) -> Result<Option<String>, SourceError> {
+fn probe_file_system(workspace: &Workspace<'_>, range: FileDisk<'_>) -> Result<Option<String>, ImportSourceError> {
     let from = range.from.to_string();
     let bytes = range.bytes.to_string();
     let arguments = ["--probe", "--output", "export", "--offset", &from, "--size", &bytes, &path_of(range.file)];
@@ -354,5 +354,5 @@ fn probe_file_system(workspace: &Workspace<'_>, range: FileDisk<'_>) -> Result<O
         ("filesystem", _) => return Ok(Some(kind.to_owned())),
         _ => return Ok(None),
     };
-    Err(SourceError::NoFileSystem { kind: kind.to_owned(), hint })
+    Err(ImportSourceError::NoFileSystem { kind: kind.to_owned(), hint })
 }

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use super::boot::Mismatch;
 use crate::files::space::SpaceError;
 use crate::shell::word;
-use crate::volumes::copy::CopyError;
+use crate::volumes::copy::ImageCopyError;
 use crate::volumes::progress::Cancelled;
 
 /// The cause of a failed import or adoption. The enclosing error names the source.
 #[derive(Debug, thiserror::Error)]
-pub enum SourceError {
+pub enum ImportSourceError {
     #[error("cannot read it")]
     Read(#[source] io::Error),
     #[error("cannot read {}", word(path))]
@@ -77,14 +77,14 @@ pub enum SourceError {
     NotPreserved { path: PathBuf, property: &'static str },
 }
 
-impl From<CopyError> for SourceError {
-    fn from(error: CopyError) -> Self {
+impl From<ImageCopyError> for ImportSourceError {
+    fn from(error: ImageCopyError) -> Self {
         match error {
             // A reader reports a cancellation or a lack of space inside its IO error.
-            CopyError::Read(error) => error.downcast().unwrap_or_else(Self::Read),
-            CopyError::Write(error) => Self::Write(error),
-            CopyError::Differs => Self::Differs,
-            CopyError::Cancelled(cancelled) => Self::Cancelled(cancelled),
+            ImageCopyError::Read(error) => error.downcast().unwrap_or_else(Self::Read),
+            ImageCopyError::Write(error) => Self::Write(error),
+            ImageCopyError::Differs => Self::Differs,
+            ImageCopyError::Cancelled(cancelled) => Self::Cancelled(cancelled),
         }
     }
 }

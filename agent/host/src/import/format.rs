@@ -1,7 +1,7 @@
 //! Recognises the format of a source from its first bytes. The file name is never used.
 
 use super::fields::{be, has, index, le, slice};
-use super::program::Program;
+use super::program::ImportProgram;
 
 /// The number of bytes that contain every supported signature and superblock.
 pub const HEAD_BYTES: usize = 68 << 10;
@@ -10,7 +10,7 @@ pub const HEAD_BYTES: usize = 68 << 10;
 pub enum Format {
     /// A disk, or data that could be one.
     Raw,
-    Compressed(Program),
+    Compressed(ImportProgram),
     /// A self-contained image, with its format's name in `qemu-img`.
     Image(&'static str),
     /// An image whose data is partly in another file. That file is never opened: the image's author chose its name.
@@ -37,16 +37,16 @@ const DECRYPT: &str = "decrypt it, and use the result";
 const ONE_FILE: &str = "to put a file on a volume, import the directory that contains it";
 const DOWNLOAD: &str = "look at it with `head FILE`; a failed download often saves a login or error page";
 
-const COMPRESSORS: [(&[u8], Program); 8] = [
-    (b"\x1f\x8b\x08", Program::new("gzip", "gzip")),
-    (b"\xfd7zXZ\0", Program::new("xz", "xz")),
-    (b"\x28\xb5\x2f\xfd", Program::new("zstd", "zstd")),
+const COMPRESSORS: [(&[u8], ImportProgram); 8] = [
+    (b"\x1f\x8b\x08", ImportProgram::new("gzip", "gzip")),
+    (b"\xfd7zXZ\0", ImportProgram::new("xz", "xz")),
+    (b"\x28\xb5\x2f\xfd", ImportProgram::new("zstd", "zstd")),
     // pzstd starts with a skippable frame.
-    (b"\x50\x2a\x4d\x18", Program::new("zstd", "zstd")),
-    (b"BZh", Program::new("bzip2", "bzip2")),
-    (b"\x04\x22\x4d\x18", Program::new("lz4", "lz4")),
-    (b"\x02\x21\x4c\x18", Program::new("lz4", "lz4")),
-    (b"\x89LZO", Program::new("lzop", "lzop")),
+    (b"\x50\x2a\x4d\x18", ImportProgram::new("zstd", "zstd")),
+    (b"BZh", ImportProgram::new("bzip2", "bzip2")),
+    (b"\x04\x22\x4d\x18", ImportProgram::new("lz4", "lz4")),
+    (b"\x02\x21\x4c\x18", ImportProgram::new("lz4", "lz4")),
+    (b"\x89LZO", ImportProgram::new("lzop", "lzop")),
 ];
 
 const UNSUPPORTED: [(&[u8], &str, &str); 22] = [

@@ -8,14 +8,14 @@ use std::io::{self, BufRead as _};
 
 use serde::Deserialize;
 
-use super::error::SourceError;
+use super::error::ImportSourceError;
 use super::fields::{be, index, read_at};
-use super::program::{Finished, Program, path_of};
+use super::program::{FinishedProgram, ImportProgram, path_of};
 use super::workspace::Workspace;
 use crate::volumes::copy::disable_copy_on_write;
-use crate::volumes::progress::Step;
+use crate::volumes::progress::VolumeStep;
 
-const QEMU_IMG: Program = Program::new("qemu-img", "qemu-utils");
+const QEMU_IMG: ImportProgram = ImportProgram::new("qemu-img", "qemu-utils");
 /// Exit statuses of `qemu-img check`: consistent, only leaked clusters, and a format that cannot be checked.
 const CHECK_PASSED: [i32; 3] = [0, 3, 63];
 pub const REPAIR: &str = "try `qemu-img check -r all FILE`";
@@ -48,16 +48,16 @@ pub fn convert(
     bytes: u64,
     format: &'static str,
     repair: &str,
-) -> Result<File, SourceError> {
+) -> Result<File, ImportSourceError> {
     let path = path_of(image);
     let run = |arguments: &[&str]| workspace.wait(QEMU_IMG.start(|command| command.args(arguments))?);
     let damaged = |output: String| {
         let output = output.replace(&format!("Could not open '{path}': "), "").replace(&path, "the image");
         let hint =
             format!("shut down any VM that uses the image, and copy it again; if the original is damaged, {repair}");
-        SourceError::Damaged { format, output, hint }
+        ImportSourceError::Damaged { format, output, hint }
     };
-    workspace.progress.begin(Step::Preparing, 0);
+    workspace.progress.begin(VolumeStep::Preparing, 0);
     let check = run(&["check", "-q", "-f", format, &path])?;
     if !check.status.code().is_some_and(|code| CHECK_PASSED.contains(&code)) {
         return Err(damaged(check.messages));
@@ -66,37 +66,37 @@ pub fn convert(
     if !map.status.success() {
         return Err(damaged(map.messages));
     }
-    let mut layout = layout(map).map_err(SourceError::Read)?;
+    let mut layout = layout(map).map_err(ImportSourceError::Read)?;
     if format == "qcow2" {
-        layout.file = layout.file.max(qcow2_end(image).map_err(SourceError::Read)?);
+        layout.file = layout.file.max(qcow2_end(image).map_err(ImportSourceError::Read)?);
     }
     if layout.file > bytes {
         let what = format!("the {format} image");
-        return Err(SourceError::Truncated { what, expected: layout.file, found: bytes });
+        return Err(ImportSourceError::Truncated { what, expected: layout.file, found: bytes });
     }
     workspace.ensure_room(layout.data)?;
 
     let raw = workspace.create_file()?;
     disable_copy_on_write(&raw);
-    raw.set_len(layout.disk).map_err(SourceError::Write)?;
+    raw.set_len(layout.disk).map_err(ImportSourceError::Write)?;
     let target = path_of(&raw);
     let arguments = ["convert", "-n", "--target-is-zero", "-f", format, "-O", "raw", &path, &target];
     let converted = workspace.wait_for_writer(QEMU_IMG.start(|command| command.args(arguments))?, &raw, layout.data)?;
     if !converted.status.success() {
         return Err(damaged(converted.messages));
     }
-    workspace.progress.begin(Step::Verifying, 0);
+    workspace.progress.begin(VolumeStep::Verifying, 0);
     // This is only advice to read the copy from its disk.
     _ = rustix::fs::fadvise(&raw, 0, None, rustix::fs::Advice::DontNeed);
     let compared = run(&["compare", "-q", "-f", format, "-F", "raw", &path, &target])?;
     if compared.status.code() == Some(1) {
-        return Err(SourceError::Differs);
+        return Err(ImportSourceError::Differs);
     }
     compared.require_success("check the disks that hold the image and the volumes")?;
     Ok(raw)
 }
 
-fn layout(map: Finished) -> io::Result<Layout> {
+fn layout(map: FinishedProgram) -> io::Result<Layout> {
     let mut layout = Layout::default();
     for line in map.stdout.lines() {
         let line = line?;

@@ -4,7 +4,7 @@
 
 use std::io;
 
-use super::error::SourceError;
+use super::error::ImportSourceError;
 use super::fields::{has, index, le, slice};
 use super::superblock::is_boot_sector;
 
@@ -33,7 +33,7 @@ impl Partition {
 }
 
 #[derive(Default, PartialEq, Eq, Debug)]
-pub struct Table {
+pub struct PartitionTable {
     /// Without the extended partitions, which only contain others.
     pub partitions: Vec<Partition>,
     /// The smallest size of a disk with this table.
@@ -43,20 +43,20 @@ pub struct Table {
 }
 
 /// Returns the partition table, which is empty if the disk has none.
-pub fn read(read_at: ReadAt<'_>, disk_bytes: u64) -> Result<Table, SourceError> {
-    let mbr = read_at(0, 512).map_err(SourceError::Read)?;
+pub fn read(read_at: ReadAt<'_>, disk_bytes: u64) -> Result<PartitionTable, ImportSourceError> {
+    let mbr = read_at(0, 512).map_err(ImportSourceError::Read)?;
     let entries = mbr_entries(&mbr);
     if !entries.iter().any(|(kind, _)| *kind == PROTECTIVE_TYPE) {
-        return if is_boot_sector(&mbr) { Ok(Table::default()) } else { dos(read_at, &entries) };
+        return if is_boot_sector(&mbr) { Ok(PartitionTable::default()) } else { dos(read_at, &entries) };
     }
     for sector in [SECTOR, 4096] {
         for header_at in [sector, disk_bytes.saturating_sub(sector)] {
-            if let Some(table) = gpt(read_at, header_at, sector).map_err(SourceError::Read)? {
+            if let Some(table) = gpt(read_at, header_at, sector).map_err(ImportSourceError::Read)? {
                 return Ok(table);
             }
         }
     }
-    Err(SourceError::Damaged {
+    Err(ImportSourceError::Damaged {
         format: "GPT",
         output: "neither copy of the partition table is valid".to_owned(),
         hint: "copy the disk again, or repair the table with `gdisk`".to_owned(),
@@ -75,14 +75,14 @@ fn mbr_entries(sector: &[u8]) -> Vec<(u64, Partition)> {
     entries.zip(1..).map(parse).filter(|(_, partition)| partition.bytes > 0).collect()
 }
 
-fn dos(read_at: ReadAt<'_>, primary: &[(u64, Partition)]) -> Result<Table, SourceError> {
+fn dos(read_at: ReadAt<'_>, primary: &[(u64, Partition)]) -> Result<PartitionTable, ImportSourceError> {
     let is_extended = |(kind, _): &&(u64, Partition)| EXTENDED_TYPES.contains(kind);
     let mut partitions: Vec<_> = primary.iter().filter(|entry| !is_extended(entry)).map(|entry| entry.1).collect();
     if let Some((_, extended)) = primary.iter().find(is_extended) {
         let mut at = extended.from;
         let mut numbers = 5..;
         for _ in 0..MAX_PARTITIONS {
-            let entries = mbr_entries(&read_at(at, 512).map_err(SourceError::Read)?);
+            let entries = mbr_entries(&read_at(at, 512).map_err(ImportSourceError::Read)?);
             for ((_, logical), number) in entries.iter().filter(|entry| !is_extended(entry)).zip(&mut numbers) {
                 partitions.push(Partition { number, from: at + logical.from, bytes: logical.bytes });
             }
@@ -91,11 +91,11 @@ fn dos(read_at: ReadAt<'_>, primary: &[(u64, Partition)]) -> Result<Table, Sourc
         }
     }
     let all = primary.iter().map(|(_, partition)| partition).chain(&partitions);
-    Ok(Table { disk_bytes: all.map(Partition::end).max().unwrap_or(0), partitions, sector_bytes: None })
+    Ok(PartitionTable { disk_bytes: all.map(Partition::end).max().unwrap_or(0), partitions, sector_bytes: None })
 }
 
 /// Returns the table whose header is at `header_at`, if its checksums are valid.
-fn gpt(read_at: ReadAt<'_>, header_at: u64, sector: u64) -> io::Result<Option<Table>> {
+fn gpt(read_at: ReadAt<'_>, header_at: u64, sector: u64) -> io::Result<Option<PartitionTable>> {
     let header = read_at(header_at, 512)?;
     let header_bytes = le(&header, 12, 4);
     let header_checksum = le(&header, 16, 4);
@@ -131,7 +131,7 @@ fn gpt(read_at: ReadAt<'_>, header_at: u64, sector: u64) -> io::Result<Option<Ta
 
     // One of the two headers is in the disk's last sector.
     let disk_bytes = own_sector.max(other_header_sector).saturating_add(1).saturating_mul(sector);
-    Ok(Some(Table { partitions, disk_bytes, sector_bytes: Some(sector) }))
+    Ok(Some(PartitionTable { partitions, disk_bytes, sector_bytes: Some(sector) }))
 }
 
 pub fn crc32(data: &[u8]) -> u64 {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::error::SourceError;
+use super::error::ImportSourceError;
 use super::fields::read_at;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -19,7 +19,7 @@ const QUOTED_BYTES: usize = 1024;
 const QUOTED_LINES: usize = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Program {
+pub struct ImportProgram {
     pub name: &'static str,
     /// The package in nixpkgs.
     package: &'static str,
@@ -27,27 +27,27 @@ pub struct Program {
 
 /// A running program, which is killed when this is dropped.
 pub struct Running {
-    program: Program,
+    program: ImportProgram,
     pub child: Child,
     stdout: File,
     stderr: File,
 }
 
-pub struct Finished {
-    program: Program,
+pub struct FinishedProgram {
+    program: ImportProgram,
     pub status: ExitStatus,
     pub stdout: BufReader<File>,
     /// The first lines of the error output, without control characters.
     pub messages: String,
 }
 
-impl Program {
+impl ImportProgram {
     pub const fn new(name: &'static str, package: &'static str) -> Self {
         Self { name, package }
     }
 
     /// Starts the program with the arguments that `configure` adds. Its output is kept in memory.
-    pub fn start(self, configure: impl FnOnce(&mut Command) -> &mut Command) -> Result<Running, SourceError> {
+    pub fn start(self, configure: impl FnOnce(&mut Command) -> &mut Command) -> Result<Running, ImportSourceError> {
         let start = || -> io::Result<Running> {
             let stdout = memory_file()?;
             let stderr = memory_file()?;
@@ -60,14 +60,17 @@ impl Program {
         start().map_err(|source| self.error(source))
     }
 
-    fn error(self, source: io::Error) -> SourceError {
-        SourceError::Program { program: self.name, package: self.package, source }
+    fn error(self, source: io::Error) -> ImportSourceError {
+        ImportSourceError::Program { program: self.name, package: self.package, source }
     }
 }
 
 impl Running {
     /// Waits for the program to exit. It is killed as soon as `watch` fails.
-    pub fn wait(mut self, mut watch: impl FnMut() -> Result<(), SourceError>) -> Result<Finished, SourceError> {
+    pub fn wait(
+        mut self,
+        mut watch: impl FnMut() -> Result<(), ImportSourceError>,
+    ) -> Result<FinishedProgram, ImportSourceError> {
         let program = self.program;
         let status = loop {
             if let Some(status) = self.child.try_wait().map_err(|source| program.error(source))? {
@@ -83,14 +86,14 @@ impl Running {
         self.collect(status).map_err(|source| program.error(source))
     }
 
-    fn collect(&mut self, status: ExitStatus) -> io::Result<Finished> {
+    fn collect(&mut self, status: ExitStatus) -> io::Result<FinishedProgram> {
         let text = read_at(&self.stderr, 0, QUOTED_BYTES)?;
         let text = String::from_utf8_lossy(&text);
         let lines: Vec<_> = text.lines().map(str::trim).filter(|line| !line.is_empty()).take(QUOTED_LINES).collect();
         let messages = if lines.is_empty() { status.to_string() } else { lines.join("; ") };
         self.stdout.rewind()?;
         let stdout = BufReader::new(self.stdout.try_clone()?);
-        Ok(Finished { program: self.program, status, stdout, messages: messages.replace(char::is_control, " ") })
+        Ok(FinishedProgram { program: self.program, status, stdout, messages: messages.replace(char::is_control, " ") })
     }
 }
 
@@ -101,10 +104,10 @@ impl Drop for Running {
     }
 }
 
-impl Finished {
+impl FinishedProgram {
     /// Returns an error with `hint` unless the program succeeded.
-    pub fn require_success(self, hint: &'static str) -> Result<(), SourceError> {
-        let failed = SourceError::Failed { program: self.program.name, output: self.messages, hint };
+    pub fn require_success(self, hint: &'static str) -> Result<(), ImportSourceError> {
+        let failed = ImportSourceError::Failed { program: self.program.name, output: self.messages, hint };
         self.status.success().ok_or(failed)
     }
 }

@@ -20,9 +20,9 @@ use blixard_model::untrusted::abbreviate_lines;
 use blixard_sys::{durable, error_chain};
 use rustix::fs::{AtFlags, CWD, linkat};
 
-use super::Contents;
-use super::disk::{self, Selection};
-use super::error::SourceError;
+use super::VolumeContents;
+use super::disk::{self, DiskSelection};
+use super::error::ImportSourceError;
 use super::fields::{has, le, read_at};
 use super::program::{memory_file, path_of};
 use super::workspace::Workspace;
@@ -33,7 +33,7 @@ use crate::runner::Runner;
 use crate::runner::declared_volumes::DeclaredVolume;
 use crate::shell::word;
 use crate::volumes::copy::disable_copy_on_write;
-use crate::volumes::progress::{Cancelled, Progress};
+use crate::volumes::progress::{Cancelled, VolumeProgress};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How much of the child's error message is kept.
@@ -64,7 +64,7 @@ pub struct Seeder<'a> {
     pub runner: &'a Runner,
     pub directory: &'a Path,
     pub owner: &'a AccountIds,
-    pub progress: &'a Progress,
+    pub progress: &'a VolumeProgress,
 }
 
 /// Creates the volumes with a seed that do not exist. The caller has checked that none of them was lost.
@@ -88,7 +88,7 @@ pub fn create_missing(runner: &Runner, directory: &Path, owner: &AccountIds) -> 
     }
 
     // All volumes are complete before the first one appears, so that a failed conversion leaves none.
-    let seeder = Seeder { runner, directory, owner, progress: &Progress::default() };
+    let seeder = Seeder { runner, directory, owner, progress: &VolumeProgress::default() };
     let files = missing.iter().map(|volume| seeder.create(volume)).collect::<Result<Vec<_>, _>>()?;
 
     for (volume, file) in missing.iter().zip(&files) {
@@ -221,7 +221,7 @@ fn supply_files(directory: &Path) -> io::Result<OwnedFd> {
 
 /// Runs the child process, in the instance's directory and with sockets as standard input and output.
 pub fn serve(source: &Path) -> ExitCode {
-    static PROGRESS: LazyLock<Progress> = LazyLock::new(Progress::default);
+    static PROGRESS: LazyLock<VolumeProgress> = LazyLock::new(VolumeProgress::default);
     std::thread::spawn(|| {
         // The parent sends nothing, so this returns when it has cancelled or died.
         _ = io::stdin().read(&mut [0]);
@@ -231,26 +231,27 @@ pub fn serve(source: &Path) -> ExitCode {
     let directory = std::env::current_dir().unwrap_or_else(|_| ".".into());
     let supply = io::stdout();
     let workspace = Workspace { supply: Some(supply.as_fd()), ..Workspace::new(&directory, &PROGRESS) };
-    let sent = unpack(source, &workspace)
-        .and_then(|(file, _)| fd_passing::send(io::stdin().as_fd(), b"+", file.as_fd()).map_err(SourceError::Write));
+    let sent = unpack(source, &workspace).and_then(|(file, _)| {
+        fd_passing::send(io::stdin().as_fd(), b"+", file.as_fd()).map_err(ImportSourceError::Write)
+    });
     let Err(error) = sent else { return ExitCode::SUCCESS };
     eprintln!("{}", error_chain(&error));
     ExitCode::FAILURE
 }
 
 /// Returns the raw disk of `source`, as an unnamed file.
-fn unpack(source: &Path, workspace: &Workspace<'_>) -> Result<(File, Contents), SourceError> {
+fn unpack(source: &Path, workspace: &Workspace<'_>) -> Result<(File, VolumeContents), ImportSourceError> {
     let file = open_file(source)?;
-    let built = disk::build(workspace, &file, false, Some(source), Selection::WholeDisk);
+    let built = disk::build(workspace, &file, false, Some(source), DiskSelection::WholeDisk);
     workspace.unless_cancelled(built)
 }
 
-fn open_file(path: &Path) -> Result<File, SourceError> {
-    let file = super::open(path).map_err(SourceError::Read)?;
-    if file.metadata().map_err(SourceError::Read)?.is_file() {
+fn open_file(path: &Path) -> Result<File, ImportSourceError> {
+    let file = super::open(path).map_err(ImportSourceError::Read)?;
+    if file.metadata().map_err(ImportSourceError::Read)?.is_file() {
         return Ok(file);
     }
-    Err(SourceError::Unsupported { what: "not a file", hint: "specify the file of the image itself".to_owned() })
+    Err(ImportSourceError::Unsupported { what: "not a file", hint: "specify the file of the image itself".to_owned() })
 }
 
 /// Checks that `source` can seed a volume of `size_mib`, by unpacking it in `directory`.
@@ -261,12 +262,12 @@ pub fn check(
     source: &Path,
     size_mib: Option<u64>,
     directory: &Path,
-    progress: &Progress,
-) -> Result<Contents, SourceError> {
+    progress: &VolumeProgress,
+) -> Result<VolumeContents, ImportSourceError> {
     let (_, contents) = unpack(source, &Workspace::new(directory, progress))?;
     let required_mib = contents.bytes.div_ceil(1 << 20);
     match size_mib {
-        Some(size_mib) if size_mib < required_mib => Err(SourceError::TooLarge { size_mib, required_mib }),
+        Some(size_mib) if size_mib < required_mib => Err(ImportSourceError::TooLarge { size_mib, required_mib }),
         _ => Ok(contents),
     }
 }
@@ -275,19 +276,19 @@ pub fn check(
 ///
 /// # Errors
 /// It is truncated, or of another format.
-pub fn check_cdrom(source: &Path) -> Result<u64, SourceError> {
+pub fn check_cdrom(source: &Path) -> Result<u64, ImportSourceError> {
     const FIRST_DESCRIPTOR_AT: u64 = 32 << 10;
     let file = open_file(source)?;
-    let found = file.metadata().map_err(SourceError::Read)?.len();
-    let descriptor = read_at(&file, FIRST_DESCRIPTOR_AT, 2048).map_err(SourceError::Read)?;
+    let found = file.metadata().map_err(ImportSourceError::Read)?.len();
+    let descriptor = read_at(&file, FIRST_DESCRIPTOR_AT, 2048).map_err(ImportSourceError::Read)?;
     if has(&descriptor, 0, b"\x01CD001") {
         let expected = le(&descriptor, 80, 4) * le(&descriptor, 128, 2);
         if expected > found {
-            return Err(SourceError::Truncated { what: "its file system".to_owned(), expected, found });
+            return Err(ImportSourceError::Truncated { what: "its file system".to_owned(), expected, found });
         }
     } else if !has(&descriptor, 1, b"BEA01") {
         let hint = "decompress it first; declare a disk image as image.source".to_owned();
-        return Err(SourceError::Unsupported { what: "neither an ISO 9660 nor a UDF image", hint });
+        return Err(ImportSourceError::Unsupported { what: "neither an ISO 9660 nor a UDF image", hint });
     }
     Ok(found.div_ceil(1 << 20))
 }

@@ -12,7 +12,7 @@ use rustix::fs::{XattrFlags, lsetxattr};
 use super::format::{Format, HEAD_BYTES, detect};
 use super::partitions::{Partition, crc32};
 use super::*;
-use crate::volumes::progress::Step;
+use crate::volumes::progress::VolumeStep;
 
 const MIB: u64 = 1 << 20;
 
@@ -51,14 +51,18 @@ impl Host {
         ImportRequest {
             source: self.path(name),
             image: "data.img".to_owned(),
-            selection: Selection::FileSystem,
+            selection: DiskSelection::FileSystem,
             size_mib: None,
             replaces: false,
         }
     }
 
     /// Returns the volume's path and contents, or the error's text after checking that nothing was left behind.
-    fn try_import(&self, request: &ImportRequest, progress: &Progress) -> Result<(PathBuf, Contents), String> {
+    fn try_import(
+        &self,
+        request: &ImportRequest,
+        progress: &VolumeProgress,
+    ) -> Result<(PathBuf, VolumeContents), String> {
         let instance = format!("db-{}", self.imports.replace(self.imports.get() + 1));
         let uid = rustix::process::geteuid().as_raw();
         let gid = rustix::process::getegid().as_raw();
@@ -72,14 +76,14 @@ impl Host {
     }
 
     fn whole_disk(&self, name: &str, image: &str) -> ImportRequest {
-        ImportRequest { image: image.to_owned(), selection: Selection::for_disk(image), ..self.request(name) }
+        ImportRequest { image: image.to_owned(), selection: DiskSelection::for_disk(image), ..self.request(name) }
     }
 
-    fn import(&self, request: &ImportRequest) -> (PathBuf, Contents) {
-        self.try_import(request, &Progress::default()).unwrap()
+    fn import(&self, request: &ImportRequest) -> (PathBuf, VolumeContents) {
+        self.try_import(request, &VolumeProgress::default()).unwrap()
     }
 
-    fn assert_whole(&self, request: &ImportRequest) -> Contents {
+    fn assert_whole(&self, request: &ImportRequest) -> VolumeContents {
         let (volume, contents) = self.import(request);
         assert!(fs::read(volume).unwrap().starts_with(&fs::read(self.path("fs.raw")).unwrap()), "{request:?}");
         assert_eq!(contents.file_system.as_deref(), Some("ext4"));
@@ -87,7 +91,7 @@ impl Host {
     }
 
     fn assert_refused(&self, request: &ImportRequest, cause: &str) -> String {
-        let error = self.try_import(request, &Progress::default()).expect_err(cause);
+        let error = self.try_import(request, &VolumeProgress::default()).expect_err(cause);
         assert!(error.contains(cause) && error.contains("hint: "), "expected {cause:?}: {error}");
         error
     }
@@ -217,7 +221,7 @@ fn what_is_not_a_disk_is_refused_with_its_cause() {
     }
     host.assert_refused(&ImportRequest { size_mib: Some(64), ..host.request("fs.raw") }, "omit --size");
     host.assert_refused(
-        &ImportRequest { selection: Selection::Partition(1), ..host.request("tree") },
+        &ImportRequest { selection: DiskSelection::Partition(1), ..host.request("tree") },
         "omit --partition",
     );
     host.assert_refused(&ImportRequest { image: "../a.img".into(), ..host.request("fs.raw") }, "invalid image name");
@@ -265,13 +269,13 @@ fn a_pipe_is_imported_unless_it_ends_early() {
 #[test]
 fn an_import_from_an_idle_pipe_can_be_cancelled() {
     let host = Host::new();
-    let progress = Progress::default();
+    let progress = VolumeProgress::default();
     host.run("mkfifo fifo");
     let fifo = File::options().read(true).write(true).open(host.path("fifo")).unwrap();
     let error = std::thread::scope(|scope| {
         scope.spawn(|| {
             io::Write::write_all(&mut &fifo, &vec![0; HEAD_BYTES]).unwrap();
-            while progress.report().step != Step::Copying {
+            while progress.report().step != VolumeStep::Copying {
                 std::thread::yield_now();
             }
             progress.cancel();
@@ -286,7 +290,7 @@ fn a_partition_is_imported_and_the_others_are_named() {
     let host = Host::with_disk();
     for (is_gpt, second) in [(false, 5), (true, 2)] {
         host.write_partitioned("disk", is_gpt);
-        let partition = |number, request| ImportRequest { selection: Selection::Partition(number), ..request };
+        let partition = |number, request| ImportRequest { selection: DiskSelection::Partition(number), ..request };
         host.assert_refused(&host.request("disk"), &format!("  1: 4 MiB, ext4\n  {second}: 1 MiB"));
         host.assert_refused(&partition(3, host.request("disk")), "has no partition 3");
         let warnings = host.assert_whole(&partition(1, host.request("disk"))).warnings;

@@ -11,16 +11,16 @@ use std::path::Path;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
-use super::error::SourceError;
-use super::program::{Finished, Running};
+use super::error::ImportSourceError;
+use super::program::{FinishedProgram, Running};
 use crate::files::space::{HOST_RESERVE_BYTES, ensure_free};
 use crate::files::{anonymous_file, fd_passing};
 use crate::volumes::BLOCK;
 use crate::volumes::checksum::{CHUNK_BYTES, is_zero};
 use crate::volumes::copy::{
-    Disk, FileDisk, checksum, copy, copy_stream, count_data, disable_copy_on_write, reflink, verify_copy,
+    FileDisk, ReadableDisk, checksum, copy, copy_stream, count_data, disable_copy_on_write, reflink, verify_copy,
 };
-use crate::volumes::progress::{Progress, Step};
+use crate::volumes::progress::{VolumeProgress, VolumeStep};
 
 /// How long a read from an idle pipe delays a cancellation.
 const PIPE_POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
@@ -29,36 +29,36 @@ const PIPE_POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 }
 pub struct Workspace<'a> {
     /// The parent of all volume directories.
     pub directory: &'a Path,
-    pub progress: &'a Progress,
+    pub progress: &'a VolumeProgress,
     /// A socket with empty files to use. A file that is created in a view cannot be given a name outside it, because it is
     /// on another mount.
     pub supply: Option<BorrowedFd<'a>>,
 }
 
 impl<'a> Workspace<'a> {
-    pub const fn new(directory: &'a Path, progress: &'a Progress) -> Self {
+    pub const fn new(directory: &'a Path, progress: &'a VolumeProgress) -> Self {
         Self { directory, progress, supply: None }
     }
 
     /// Creates an unnamed file.
-    pub fn create_file(&self) -> Result<File, SourceError> {
-        let Some(supply) = self.supply else { return anonymous_file(self.directory).map_err(SourceError::Write) };
-        let (_, file) = fd_passing::receive(supply, 1).map_err(SourceError::Write)?;
-        file.map(File::from).ok_or_else(|| SourceError::Write(io::ErrorKind::UnexpectedEof.into()))
+    pub fn create_file(&self) -> Result<File, ImportSourceError> {
+        let Some(supply) = self.supply else { return anonymous_file(self.directory).map_err(ImportSourceError::Write) };
+        let (_, file) = fd_passing::receive(supply, 1).map_err(ImportSourceError::Write)?;
+        file.map(File::from).ok_or_else(|| ImportSourceError::Write(io::ErrorKind::UnexpectedEof.into()))
     }
 
-    pub fn ensure_room(&self, bytes: u64) -> Result<(), SourceError> {
+    pub fn ensure_room(&self, bytes: u64) -> Result<(), ImportSourceError> {
         Ok(ensure_free(self.directory, bytes.saturating_add(HOST_RESERVE_BYTES))?)
     }
 
     /// Checks that there is room for copies of `disks` and for `other_bytes`.
-    pub fn ensure_room_for(&self, disks: &[FileDisk<'_>], other_bytes: u64) -> Result<(), SourceError> {
+    pub fn ensure_room_for(&self, disks: &[FileDisk<'_>], other_bytes: u64) -> Result<(), ImportSourceError> {
         if self.ensure_room(disks.iter().map(FileDisk::allocated_bytes).fold(other_bytes, u64::saturating_add)).is_ok()
         {
             return Ok(());
         }
         // A block device or a preallocated image may consist mostly of zeros, and a clone needs no space.
-        self.progress.begin(Step::Preparing, disks.iter().map(|disk| disk.bytes).sum());
+        self.progress.begin(VolumeStep::Preparing, disks.iter().map(|disk| disk.bytes).sum());
         let mut needed = other_bytes;
         for mut disk in disks.iter().copied() {
             if !clone(&disk, &self.create_file()?) {
@@ -69,21 +69,21 @@ impl<'a> Workspace<'a> {
     }
 
     /// Copies a disk into the empty file `target`, and checks that the copy equals the disk afterwards.
-    pub fn copy_disk(&self, mut disk: FileDisk<'_>, target: &File) -> Result<(), SourceError> {
+    pub fn copy_disk(&self, mut disk: FileDisk<'_>, target: &File) -> Result<(), ImportSourceError> {
         let progress = self.progress;
-        progress.begin(Step::Copying, disk.bytes);
+        progress.begin(VolumeStep::Copying, disk.bytes);
         let copied = if clone(&disk, target) {
-            target.sync_all().map_err(SourceError::Write)?;
+            target.sync_all().map_err(ImportSourceError::Write)?;
             checksum(&mut disk, progress)?
         } else {
-            target.set_len(0).map_err(SourceError::Write)?;
+            target.set_len(0).map_err(ImportSourceError::Write)?;
             disable_copy_on_write(target);
             copy(&mut GuardedDisk { workspace: *self, disk }, target, progress)?
         };
-        progress.begin(Step::Verifying, disk.bytes.saturating_mul(2));
+        progress.begin(VolumeStep::Verifying, disk.bytes.saturating_mul(2));
         // A block device has no modification time, so only a second read shows that it was written to.
         if checksum(&mut disk, progress)? != copied {
-            return Err(SourceError::Changed);
+            return Err(ImportSourceError::Changed);
         }
         Ok(verify_copy(target, &copied, progress)?)
     }
@@ -94,38 +94,44 @@ impl<'a> Workspace<'a> {
     }
 
     /// Saves a stream from [`Self::guard`] in an unnamed file, and verifies the file.
-    pub fn save(&self, stream: &mut dyn Read) -> Result<File, SourceError> {
+    pub fn save(&self, stream: &mut dyn Read) -> Result<File, ImportSourceError> {
         let file = self.create_file()?;
         disable_copy_on_write(&file);
-        self.progress.begin(Step::Copying, 0);
+        self.progress.begin(VolumeStep::Copying, 0);
         let (copied, bytes) = copy_stream(stream, Some(&file), self.progress)?;
-        self.progress.begin(Step::Verifying, bytes);
+        self.progress.begin(VolumeStep::Verifying, bytes);
         verify_copy(&file, &copied, self.progress)?;
         Ok(file)
     }
 
     /// Waits for a program that only reads.
-    pub(super) fn wait(&self, program: Running) -> Result<Finished, SourceError> {
+    pub(super) fn wait(&self, program: Running) -> Result<FinishedProgram, ImportSourceError> {
         program.wait(|| Ok(self.progress.check()?))
     }
 
     /// Waits for a program that writes about `bytes` to `target`.
-    pub(super) fn wait_for_writer(&self, program: Running, target: &File, bytes: u64) -> Result<Finished, SourceError> {
-        self.progress.begin(Step::Copying, bytes);
+    pub(super) fn wait_for_writer(
+        &self,
+        program: Running,
+        target: &File,
+        bytes: u64,
+    ) -> Result<FinishedProgram, ImportSourceError> {
+        self.progress.begin(VolumeStep::Copying, bytes);
         let mut reported = 0;
         let finished = program.wait(|| {
-            let written = (target.metadata().map_err(SourceError::Write)?.blocks() * BLOCK).min(bytes).max(reported);
+            let written =
+                (target.metadata().map_err(ImportSourceError::Write)?.blocks() * BLOCK).min(bytes).max(reported);
             self.progress.advance(written - std::mem::replace(&mut reported, written))?;
             self.ensure_room(0)
         })?;
         self.ensure_room(0)?;
-        target.sync_all().map_err(SourceError::Write)?;
+        target.sync_all().map_err(ImportSourceError::Write)?;
         Ok(finished)
     }
 
     /// Reports a cancellation instead of `result`. Ctrl-C also ends child processes and the writer of a pipe, which
     /// would otherwise look like damaged or complete data.
-    pub fn unless_cancelled<T>(&self, result: Result<T, SourceError>) -> Result<T, SourceError> {
+    pub fn unless_cancelled<T>(&self, result: Result<T, ImportSourceError>) -> Result<T, ImportSourceError> {
         self.progress.check()?;
         result
     }
@@ -142,7 +148,7 @@ struct GuardedDisk<'a> {
     disk: FileDisk<'a>,
 }
 
-impl Disk for GuardedDisk<'_> {
+impl ReadableDisk for GuardedDisk<'_> {
     fn bytes(&self) -> u64 {
         self.disk.bytes
     }
@@ -171,7 +177,10 @@ impl Read for GuardedPipe<'_> {
             self.unchecked_bytes = 0;
         }
         loop {
-            self.workspace.progress.check().map_err(|cancelled| io::Error::other(SourceError::from(cancelled)))?;
+            self.workspace
+                .progress
+                .check()
+                .map_err(|cancelled| io::Error::other(ImportSourceError::from(cancelled)))?;
             match poll(&mut [PollFd::new(self.pipe, PollFlags::IN)], Some(&PIPE_POLL_TIMEOUT)) {
                 Ok(0) | Err(Errno::INTR) => continue,
                 ready => _ = ready?,

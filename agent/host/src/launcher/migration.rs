@@ -7,7 +7,7 @@ use std::process::Command;
 use std::{fs, io};
 
 use blixard_model::types::InstanceId;
-use blixard_model::unit::{Incoming, VmUnit};
+use blixard_model::unit::{IncomingGuest, VmUnit};
 use rustix::fs::{AtFlags, Gid, MemfdFlags, Mode, OFlags, Uid, chownat, memfd_create};
 
 use super::error::{LauncherError, RefusedStart};
@@ -21,7 +21,7 @@ use crate::shell::quoted;
 use crate::volumes::VolumeDir;
 
 /// Returns the migration that a start is for. Any other start of an instance on hold is refused.
-pub fn admit(run_dir: &RunDir, unit: &VmUnit) -> Result<Option<Incoming>, LauncherError> {
+pub fn admit(run_dir: &RunDir, unit: &VmUnit) -> Result<Option<IncomingGuest>, LauncherError> {
     let id = &unit.instance;
     let Some(hold) = MigrationHold::read(run_dir, id).map_err(file_error(id))? else { return Ok(None) };
     let run = run_dir::read::<RunRecord>(&run_dir.vm_run(id).run()).map_err(file_error(id))?;
@@ -35,14 +35,14 @@ pub fn admit(run_dir: &RunDir, unit: &VmUnit) -> Result<Option<Incoming>, Launch
 
 /// The start of a hypervisor that waits for a guest.
 pub struct Reception {
-    incoming: Incoming,
+    incoming: IncomingGuest,
     /// The images of the standby copy, by name.
     images: Vec<(String, OwnedFd)>,
 }
 
 impl Reception {
     /// Opens the images of the copy, which only root can reach, and gives them to the VM user.
-    pub fn open(incoming: Incoming, id: &InstanceId, volumes: &VolumeDir, owner: &AccountIds) -> io::Result<Self> {
+    pub fn open(incoming: IncomingGuest, id: &InstanceId, volumes: &VolumeDir, owner: &AccountIds) -> io::Result<Self> {
         if incoming.has_copy && !volumes.is_beside(id, &volumes.standby_images(id)) {
             return Err(io::Error::other(
                 "its copy is not on the file system of its directory; move it once with --no-live",

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use blixard_model::types::InstanceId;
 
 use super::LauncherError;
-use crate::hypervisor::holds::{Connection, Hold, Holds, backup};
+use crate::hypervisor::holds::{Hold, HoldConnection, Holds, backup};
 use crate::run_dir::RunDir;
 
 /// How long a request waits for the relay to resume a guest that has started paused.
@@ -40,11 +40,11 @@ pub fn resume(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
         .map_err(|source| LauncherError::Pause { name: id.to_string(), paused: false, source })
 }
 
-fn connect(run_dir: &RunDir, id: &InstanceId) -> io::Result<Connection> {
+fn connect(run_dir: &RunDir, id: &InstanceId) -> io::Result<HoldConnection> {
     let holds = Holds::of(run_dir, id);
     let deadline = Instant::now() + MIRROR_TIMEOUT;
     while holds.has(Hold::Mirror) && Instant::now() < deadline {
         std::thread::sleep(MIRROR_POLL_INTERVAL);
     }
-    Connection::open(run_dir, id)
+    HoldConnection::open(run_dir, id)
 }

@@ -7,13 +7,13 @@ use std::{fs, io};
 
 use blixard_model::command::InstancePhase;
 use blixard_model::types::InstanceId;
-use blixard_model::unit::Incoming;
+use blixard_model::unit::IncomingGuest;
 use blixard_sys::{boot_time, error_chain};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use super::error::{LauncherError, RefusedStart};
 use super::migration::Reception;
-use super::ready::Notifier;
+use super::ready::StartNotifier;
 use super::{Start, data_dir_of, devices, file_error, shared_storage, workdir};
 use crate::account::{self, AccountError, AccountIds};
 use crate::confinement::{Confinement, Gap, GapRecord};
@@ -22,7 +22,7 @@ use crate::guest::{cloud_init, credentials, directory_shares, login, saved_files
 use crate::import::seed;
 use crate::net::tap::{TapError, Taps};
 use crate::relay::{self, RelayError};
-use crate::run_dir::{FileError, InstalledVm, Lifetime, RunDir};
+use crate::run_dir::{FileError, FileLifetime, InstalledVm, RunDir};
 use crate::runner::Runner;
 use crate::runner::host_paths::UnknownPaths;
 use crate::runner::script::boot_files::BootFiles;
@@ -38,8 +38,8 @@ const FIRST_TAP_GROUP: u32 = 0x7000_0000;
 pub(super) fn prepare_vm(
     run_dir: &RunDir,
     installed: &InstalledVm,
-    incoming: Option<Incoming>,
-) -> Result<(Start, Notifier), LauncherError> {
+    incoming: Option<IncomingGuest>,
+) -> Result<(Start, StartNotifier), LauncherError> {
     let InstalledVm { unit, work_dir, .. } = installed;
     let instance = &unit.instance;
     let launch = Launch::begin(run_dir, installed)?;
@@ -62,7 +62,7 @@ pub(super) fn prepare_vm(
 
     launch.record_boot(incoming.as_ref()).map_err(file_error(instance))?;
     let reception = incoming.map(|incoming| launch.open_reception(incoming)).transpose()?;
-    run_dir.expire(instance, Lifetime::Boot).map_err(file_error(instance))?;
+    run_dir.expire(instance, FileLifetime::Boot).map_err(file_error(instance))?;
 
     let login_key = login::generate_key(run_dir, instance, &launch.runner);
     // Check the runner before creating any device, and while a failure can still be recorded.
@@ -94,7 +94,7 @@ pub(super) fn prepare_vm(
 
     // A guest that arrives has sent its boot notification on its source.
     let awaits_boot = unit.notifies && reception.is_none();
-    let notifier = Notifier::open(unit, awaits_boot)
+    let notifier = StartNotifier::open(unit, awaits_boot)
         .map_err(|source| LauncherError::Notify { name: instance.to_string(), source })?;
     launch.confine(view, gaps)?;
 
@@ -140,7 +140,7 @@ impl<'a> Launch<'a> {
     }
 
     /// Decides what the hypervisor will see. A guest that arrives runs the script that it has booted from.
-    fn plan_view(&self, incoming: Option<&Incoming>) -> Result<Confinement, LauncherError> {
+    fn plan_view(&self, incoming: Option<&IncomingGuest>) -> Result<Confinement, LauncherError> {
         let runner = incoming.map_or_else(|| self.runner.clone(), |incoming| Runner::of(incoming.runner()));
         let work_dir = &self.installed.work_dir;
         let paths = runner.host_paths_for(&self.instance.vm);
@@ -177,8 +177,8 @@ impl<'a> Launch<'a> {
     }
 
     /// Records the runner that the guest boots from, which a migration needs to know, and the guest's first phase.
-    fn record_boot(&self, incoming: Option<&Incoming>) -> Result<(), FileError> {
-        let booted = incoming.map_or(&self.installed.unit.runner, Incoming::runner);
+    fn record_boot(&self, incoming: Option<&IncomingGuest>) -> Result<(), FileError> {
+        let booted = incoming.map_or(&self.installed.unit.runner, IncomingGuest::runner);
         self.run_dir.vm_boot_files(self.instance).write(&BootFiles::named_in(&Runner::of(booted)))?;
         self.run_dir.vm_booted(self.instance).write(booted)?;
 
@@ -187,7 +187,7 @@ impl<'a> Launch<'a> {
         self.run_dir.vm_readiness(self.instance).write(&phase)
     }
 
-    fn open_reception(&self, incoming: Incoming) -> Result<Reception, LauncherError> {
+    fn open_reception(&self, incoming: IncomingGuest) -> Result<Reception, LauncherError> {
         Reception::open(incoming, self.instance, &self.volumes, &self.ids)
             .map_err(|source| LauncherError::Reception { name: self.instance.to_string(), source })
     }

@@ -24,14 +24,14 @@ const MAX_MESSAGE_BYTES: usize = 4096;
 pub const AWAITING_NOTIFICATION_STATUS: &str = "no boot notification from the guest yet";
 
 /// How a VM's unit learns that it has started. No view has systemd's socket, so this is opened before the view is entered.
-pub(super) enum Notifier {
+pub(super) enum StartNotifier {
     /// The launcher reports the start, unless it runs without systemd.
     Launcher(Option<UnixDatagram>),
     /// The runner reports it to the forwarder's socket.
     Runner(PathBuf),
 }
 
-impl Notifier {
+impl StartNotifier {
     pub(super) fn open(unit: &VmUnit, awaits_boot: bool) -> io::Result<Self> {
         if awaits_boot {
             return spawn_forwarder(unit).map(Self::Runner);

@@ -16,7 +16,7 @@ use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_name};
 
 use crate::console::serial;
 use crate::task_output::service::Recording;
-use crate::task_output::{End, MAX_FRAME_BYTES, Stream};
+use crate::task_output::{MAX_FRAME_BYTES, OutputStream, RecordingEnd};
 
 /// Maximum output of one stream that is copied to the journal per interval. journald reads more than it keeps, and
 /// would slow the task down.
@@ -25,13 +25,13 @@ const JOURNAL_INTERVAL: Duration = Duration::from_secs(30);
 const JOURNAL_NOTICE: &[u8] = b"\n[output is left out of the journal for up to 30 s: see `blixard task logs`]\n";
 
 /// The command's standard output and standard error.
-pub struct Outputs {
+pub struct CommandOutputs {
     pub stdout: OwnedFd,
     pub stderr: OwnedFd,
 }
 
 struct Source {
-    stream: Stream,
+    stream: OutputStream,
     input: File,
     /// The journal, or the console of a microVM.
     copy: File,
@@ -40,7 +40,7 @@ struct Source {
 }
 
 impl Source {
-    fn new(stream: Stream, input: OwnedFd, console: Option<OwnedFd>) -> io::Result<Self> {
+    fn new(stream: OutputStream, input: OwnedFd, console: Option<OwnedFd>) -> io::Result<Self> {
         let burst = console.is_none().then(|| (Instant::now(), 0));
         let copy = console.map_or_else(|| io::stderr().as_fd().try_clone_to_owned(), Ok)?;
         Ok(Self { stream, input: input.into(), copy: copy.into(), burst })
@@ -63,18 +63,20 @@ impl Source {
 /// Starts the recorder. With a `console`, standard output is a terminal, and is copied there instead of to the journal.
 ///
 /// The calling process must be single-threaded.
-pub fn start(recording: Option<Recording>, console: Option<OwnedFd>, user: Uid) -> io::Result<Outputs> {
+pub fn start(recording: Option<Recording>, console: Option<OwnedFd>, user: Uid) -> io::Result<CommandOutputs> {
     let pipe = || io::pipe().map(|(reader, writer)| (OwnedFd::from(reader), OwnedFd::from(writer)));
     let (from_stdout, stdout) = if console.is_some() { serial::open_pty() } else { pipe() }?;
     let (from_stderr, stderr) = pipe()?;
-    let sources =
-        vec![Source::new(Stream::Stdout, from_stdout, console)?, Source::new(Stream::Stderr, from_stderr, None)?];
+    let sources = vec![
+        Source::new(OutputStream::Stdout, from_stdout, console)?,
+        Source::new(OutputStream::Stderr, from_stderr, None)?,
+    ];
 
     // Only the owner of a pipe can open it again, as `> /dev/stdout` does.
     for output in [&stdout, &stderr] {
         rustix::fs::fchown(output, Some(user), None)?;
     }
-    let outputs = Outputs { stdout, stderr };
+    let outputs = CommandOutputs { stdout, stderr };
 
     if let Some(child) = fork()? {
         let status = waitpid(Some(child), WaitOptions::empty())?.and_then(|(_, status)| status.exit_status());
@@ -114,7 +116,7 @@ fn fork() -> io::Result<Option<Pid>> {
 /// Copies the sources until all are closed.
 fn record(mut sources: Vec<Source>, mut recording: Option<Recording>) {
     let mut buffer = vec![0; MAX_FRAME_BYTES];
-    let mut end = End::Complete;
+    let mut end = RecordingEnd::Complete;
 
     while !sources.is_empty() {
         let mut polled: Vec<_> = sources.iter().map(|source| PollFd::new(&source.input, PollFlags::IN)).collect();
@@ -140,7 +142,7 @@ fn record(mut sources: Vec<Source>, mut recording: Option<Recording>) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => true,
                 // A terminal reports its end as EIO.
                 Err(error) if Errno::from_io_error(&error) != Some(Errno::IO) => {
-                    end = End::Interrupted;
+                    end = RecordingEnd::Interrupted;
                     false
                 }
                 Ok(0) | Err(_) => false,

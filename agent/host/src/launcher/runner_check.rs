@@ -66,7 +66,7 @@ fn allows_passthrough(spec: &VmSpec) -> bool {
 }
 
 /// Returns whether the VM's host will serve a virtiofs share.
-fn is_served(share: &runner::Share, runner: &Runner, spec: &VmSpec) -> bool {
+fn is_served(share: &runner::VirtiofsShare, runner: &Runner, spec: &VmSpec) -> bool {
     let is_pinned = spec.host.is_some();
     let is_store_share = share.source == Path::new("/nix/store") && runner.store_share_daemon().is_some();
     let is_on_shared_storage = Need::mount_point(&spec.needs).is_some_and(|mount| share.source.starts_with(mount));

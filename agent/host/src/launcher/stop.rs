@@ -14,7 +14,7 @@ use sd_notify::NotifyState;
 use super::{LauncherError, file_error};
 use crate::account::{self, AccountIds};
 use crate::fence::processes_of;
-use crate::hypervisor::holds::{Connection, Holds};
+use crate::hypervisor::holds::{HoldConnection, Holds};
 use crate::hypervisor::shutdown::{self, ShutdownError};
 use crate::process::{is_root, wait};
 use crate::run_dir::{self, FileError, InstalledVm, RunDir};
@@ -65,7 +65,7 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
 
     let deadline = Instant::now() + timeout;
     let resumed =
-        Connection::open(run_dir, id).and_then(|mut guest| Holds::of(run_dir, id).override_for_stop(&mut guest));
+        HoldConnection::open(run_dir, id).and_then(|mut guest| Holds::of(run_dir, id).override_for_stop(&mut guest));
     if let Err(error) = resumed {
         eprintln!("blixard launcher: cannot ensure that {id} is resumed before shutdown: {error}");
     }
@@ -123,7 +123,7 @@ fn shut_down(installed: &InstalledVm, pid: Pid, main: &OwnedFd, deadline: Instan
         .and_then(|ids| ids.drop_privileges())
         .map_err(|source| LauncherError::Account { name: installed.unit.instance.to_string(), source })?;
 
-    let hypervisor = shutdown::Hypervisor {
+    let hypervisor = shutdown::RunningHypervisor {
         runner: &Runner::of(&installed.unit.runner),
         work_dir: &installed.work_dir,
         pid,

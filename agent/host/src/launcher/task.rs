@@ -12,7 +12,7 @@ use blixard_sys::ignore_missing;
 use rustix::fs::{OFlags, Uid};
 
 use super::error::{LauncherError, RefusedStart};
-use super::recorder::{self, Outputs};
+use super::recorder::{self, CommandOutputs};
 use super::run::{self, Terminal};
 use super::{data_dir_of, exit, exit_cause, file_error, record_exit, record_not_started, task_unit};
 use crate::account::{self, AccountIds};
@@ -46,7 +46,7 @@ pub fn start(run_dir: &RunDir, id: TaskId) -> Result<(), LauncherError> {
 }
 
 /// Performs the privileged setup and enters the task's view. Returns the console if the task is a microVM, and the outputs.
-fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Terminal>, Outputs), LauncherError> {
+fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<(Option<Terminal>, CommandOutputs), LauncherError> {
     let id = installed.unit.task;
     let runner = runner_of(installed);
     let runner = runner.as_ref();
@@ -103,7 +103,7 @@ fn runner_of(installed: &InstalledTask) -> Option<Runner> {
 }
 
 /// Execs the command. Returns only on failure.
-fn execute(installed: &InstalledTask, terminal: Option<Terminal>, outputs: Outputs) -> LauncherError {
+fn execute(installed: &InstalledTask, terminal: Option<Terminal>, outputs: CommandOutputs) -> LauncherError {
     let program = installed.unit.command.first().map_or("", String::as_str);
     let program = runner_of(installed).map_or_else(|| PathBuf::from(program), |runner| runner.run_program());
     let mut command = Command::new(&program);

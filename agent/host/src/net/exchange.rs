@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use blixard_model::firewall::Counter;
 use blixard_model::manifest::PublishedPort;
-use blixard_model::network::{Directory, Endpoint};
+use blixard_model::network::{Directory, TunnelEndpoint};
 use blixard_model::service::ServiceReport;
 use blixard_model::types::{self, BootTime, Hash, InstanceId, NetworkName, VmName};
 use blixard_sys::boot_time;
@@ -30,7 +30,7 @@ pub type TapFaults = BTreeMap<InstanceId, String>;
 pub struct NetworkStatus {
     /// When the service read the directory.
     pub updated_at: BootTime,
-    pub endpoint: Option<Endpoint>,
+    pub endpoint: Option<TunnelEndpoint>,
     /// The private networks of the directory, each with the reason if it does not work. Readers use
     /// [`Self::network`], which also notices that the service has stopped.
     pub networks: BTreeMap<NetworkName, Result<(), String>>,

@@ -18,7 +18,7 @@ use crate::run_dir::{self, InstalledVm, RunDir};
 use crate::runner::Runner;
 
 #[derive(Default)]
-pub struct Guests {
+pub struct InstalledGuests {
     pub installed: Vec<InstalledGuest>,
     pub ports: Vec<Port>,
 }
@@ -76,7 +76,7 @@ pub struct RunnerAddresses {
     pub ips: Vec<IpAddr>,
 }
 
-impl Guests {
+impl InstalledGuests {
     /// Reads the guests. A tap in `previous` keeps its VM, and so its rules, if that VM's file is deleted or damaged.
     ///
     /// # Errors

@@ -11,7 +11,7 @@ use nix_nar::Encoder;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::program::Program;
+use super::program::NixProgram;
 
 /// Concatenated archives in chunks. An error is the last item.
 pub type Archives = BoxStream<'static, Result<Vec<u8>, String>>;
@@ -27,7 +27,7 @@ type Sender = mpsc::Sender<Result<Vec<u8>, String>>;
 
 /// Streams `paths`, which must be in the closure of `runner`, until the receiver is dropped. Returns immediately,
 /// because the store may be slow.
-pub fn read(nix: Program, runner: StorePath, paths: Vec<String>) -> Archives {
+pub fn read(nix: NixProgram, runner: StorePath, paths: Vec<String>) -> Archives {
     let (sender, archives) = mpsc::channel(MAX_QUEUED_CHUNKS);
     tokio::spawn(async move {
         match check(&nix, &runner, &paths).await {
@@ -39,7 +39,7 @@ pub fn read(nix: Program, runner: StorePath, paths: Vec<String>) -> Archives {
 }
 
 /// Checks that all `paths` are in the closure of `runner`. Peers may not read any other store path.
-async fn check(nix: &Program, runner: &StorePath, paths: &[String]) -> Result<(), String> {
+async fn check(nix: &NixProgram, runner: &StorePath, paths: &[String]) -> Result<(), String> {
     let needed = nix.requisites(runner.as_str()).await?;
     let needed: BTreeSet<_> = needed.lines().collect();
     match paths.iter().find(|path| !needed.contains(path.as_str())) {

@@ -17,7 +17,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 const BUFFER: usize = 1 << 20;
 
 /// Why a fetch failed, with a user-facing message.
-pub enum FetchError {
+pub enum CacheFetchError {
     /// Another peer, or a retry with this peer, may succeed.
     Transient(String),
     /// The peer's copy differs from this host's list.
@@ -30,7 +30,7 @@ pub enum FetchError {
 pub struct Cache(PathBuf);
 
 impl Cache {
-    pub fn create(dir: &Path) -> Result<Self, FetchError> {
+    pub fn create(dir: &Path) -> Result<Self, CacheFetchError> {
         let cache = Self(dir.to_owned());
         let made = remove(dir).and_then(|()| std::fs::create_dir(dir));
         let made = made.and_then(|()| std::fs::write(dir.join("nix-cache-info"), "StoreDir: /nix/store\n"));
@@ -43,7 +43,7 @@ impl Cache {
     }
 
     /// Splits the stream into one archive for each path, using the listed sizes.
-    pub async fn receive(&self, mut archives: Archives, paths: &[&PathInfo]) -> Result<(), FetchError> {
+    pub async fn receive(&self, mut archives: Archives, paths: &[&PathInfo]) -> Result<(), CacheFetchError> {
         // A chunk may span several archives, so its remainder carries over to the next path.
         let mut chunk = Vec::new();
         for listed in paths {
@@ -53,7 +53,7 @@ impl Cache {
         }
 
         if !chunk.is_empty() || next(&mut archives).await?.is_some() {
-            return Err(FetchError::Mismatch(
+            return Err(CacheFetchError::Mismatch(
                 "the received copy is larger than this host's configuration specifies".to_owned(),
             ));
         }
@@ -66,7 +66,7 @@ impl Cache {
         listed: &PathInfo,
         archives: &mut Archives,
         chunk: &mut Vec<u8>,
-    ) -> Result<(), FetchError> {
+    ) -> Result<(), CacheFetchError> {
         let failed = |error: io::Error| self.cannot_write(&error);
         let file = File::create(self.0.join(format!("{}.nar", listed.digest()))).await.map_err(failed)?;
         let mut file = BufWriter::with_capacity(BUFFER, file);
@@ -75,7 +75,10 @@ impl Cache {
         while remaining > 0 {
             if chunk.is_empty() {
                 let Some(received) = next(archives).await? else {
-                    return Err(FetchError::Mismatch(format!("the received copy of {} does not match", listed.path)));
+                    return Err(CacheFetchError::Mismatch(format!(
+                        "the received copy of {} does not match",
+                        listed.path
+                    )));
                 };
                 *chunk = received;
             }
@@ -89,8 +92,8 @@ impl Cache {
         file.flush().await.map_err(failed)
     }
 
-    fn cannot_write(&self, error: &io::Error) -> FetchError {
-        FetchError::Local(format!("cannot write to {}: {error}", self.0.display()))
+    fn cannot_write(&self, error: &io::Error) -> CacheFetchError {
+        CacheFetchError::Local(format!("cannot write to {}: {error}", self.0.display()))
     }
 }
 
@@ -101,9 +104,9 @@ impl Drop for Cache {
     }
 }
 
-async fn next(archives: &mut Archives) -> Result<Option<Vec<u8>>, FetchError> {
+async fn next(archives: &mut Archives) -> Result<Option<Vec<u8>>, CacheFetchError> {
     let next = tokio::time::timeout(IDLE_TIMEOUT, archives.next()).await;
     let next =
-        next.map_err(|_| FetchError::Transient(format!("timed out: no data for {} s", IDLE_TIMEOUT.as_secs())))?;
-    next.transpose().map_err(FetchError::Transient)
+        next.map_err(|_| CacheFetchError::Transient(format!("timed out: no data for {} s", IDLE_TIMEOUT.as_secs())))?;
+    next.transpose().map_err(CacheFetchError::Transient)
 }

@@ -11,7 +11,7 @@ use blixard_model::types::StorePath;
 const STORE: &str = "/nix/store/";
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Contents(BTreeMap<String, PathInfo>);
+pub struct StoreContents(BTreeMap<String, PathInfo>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathInfo {
@@ -22,7 +22,7 @@ pub struct PathInfo {
     references: Vec<String>,
 }
 
-impl Contents {
+impl StoreContents {
     /// # Errors
     /// Fails with the path of the first malformed entry.
     pub fn parse(text: &str) -> Result<Self, String> {
@@ -112,8 +112,8 @@ mod tests {
         format!("/nix/store/{}-{name}", name.to_string().repeat(32)).parse().unwrap()
     }
 
-    fn listed(paths: &[(char, &str)]) -> Contents {
-        Contents::parse(&text(paths)).unwrap()
+    fn listed(paths: &[(char, &str)]) -> StoreContents {
+        StoreContents::parse(&text(paths)).unwrap()
     }
 
     /// Renders a list of paths with their references.
@@ -162,7 +162,7 @@ mod tests {
             let at = cut.index(text.len());
             text[at] = other;
             for text in [&text[..], &text[..at]] {
-                if let Ok(contents) = Contents::parse(&String::from_utf8_lossy(text)) {
+                if let Ok(contents) = StoreContents::parse(&String::from_utf8_lossy(text)) {
                     contents.closure(&path('0'));
                 }
             }
@@ -174,7 +174,7 @@ mod tests {
         let name = |at: usize| format!("/nix/store/{at:0>32}-path");
         let chain = (0..100_000).map(|at| format!("{}\nabc\n96\n\n1\n{}\n", name(at), name(at + 1)));
         let last = format!("{}\nabc\n96\n\n0\n", name(100_000));
-        let contents = Contents::parse(&(chain.collect::<String>() + &last)).unwrap();
+        let contents = StoreContents::parse(&(chain.collect::<String>() + &last)).unwrap();
         assert_eq!(contents.closure(&name(0).parse().unwrap()).unwrap().len(), 100_001);
     }
 
@@ -183,15 +183,15 @@ mod tests {
         let one = path('a');
         let two = path('b');
         let whole = format!("{one}\nsha256:abc\n96\n\n2\n{one}\n{two}\n");
-        assert!(Contents::parse(&whole).is_ok());
-        assert_eq!(Contents::parse(&format!("\n{whole}\n\n")), Contents::parse(&whole));
-        assert_eq!(Contents::parse(""), Ok(Contents::default()));
+        assert!(StoreContents::parse(&whole).is_ok());
+        assert_eq!(StoreContents::parse(&format!("\n{whole}\n\n")), StoreContents::parse(&whole));
+        assert_eq!(StoreContents::parse(""), Ok(StoreContents::default()));
         let lines: Vec<_> = whole.lines().collect();
         for kept in 1..lines.len() {
-            assert!(Contents::parse(&lines[..kept].join("\n")).unwrap_err().contains(one.as_str()), "{kept}");
+            assert!(StoreContents::parse(&lines[..kept].join("\n")).unwrap_err().contains(one.as_str()), "{kept}");
         }
         for (from, to) in [("96", "much"), ("\n2\n", "\n-1\n"), ("/nix/store/b", "/etc/b"), ("abc", "a b")] {
-            assert!(Contents::parse(&whole.replacen(from, to, 1)).is_err(), "{to}");
+            assert!(StoreContents::parse(&whole.replacen(from, to, 1)).is_err(), "{to}");
         }
     }
 }

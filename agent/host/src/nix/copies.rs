@@ -18,9 +18,9 @@ use blixard_sys::{ignore_missing, input};
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::archives::{Archives, PeerFuture};
-use super::cache::{Cache, FetchError};
-use super::contents::{Contents, PathInfo};
-use super::program::Program;
+use super::cache::{Cache, CacheFetchError};
+use super::contents::{PathInfo, StoreContents};
+use super::program::NixProgram;
 use super::roots::TempRoots;
 use crate::files::space::Space;
 
@@ -40,7 +40,7 @@ pub trait StorePeers: Send + Sync {
 
 /// Fetches runners from peers.
 pub struct PeerFetcher {
-    /// The file that lists all paths that may be fetched. See [`Contents`].
+    /// The file that lists all paths that may be fetched. See [`StoreContents`].
     list: PathBuf,
     /// The directory for downloads that are not yet in the store.
     dir: PathBuf,
@@ -82,7 +82,7 @@ impl PeerFetcher {
     /// Returns a user-facing reason if no peer provided the runner.
     pub async fn fetch(
         &self,
-        nix: &Program,
+        nix: &NixProgram,
         roots: &Path,
         runner: &StorePath,
         timeout: Duration,
@@ -93,7 +93,7 @@ impl PeerFetcher {
         let read = tokio::task::spawn_blocking(move || input::read_text(path, limits::STORE_PATHS_FILE)).await;
         let text =
             read.unwrap_or_else(|error| Err(error.into())).map_err(|error| format!("cannot read {list}: {error}"))?;
-        let contents = Contents::parse(&text).map_err(|wrong| format!("cannot use {list}: {wrong}"))?;
+        let contents = StoreContents::parse(&text).map_err(|wrong| format!("cannot use {list}: {wrong}"))?;
         let closure = contents.closure(runner).ok_or(
             "this host's configuration does not list the runner; switch this host to the same configuration \
                  as the other hosts",
@@ -123,7 +123,7 @@ impl PeerFetcher {
 
     async fn try_peers(
         &self,
-        nix: &Program,
+        nix: &NixProgram,
         peers: &dyn StorePeers,
         runner: &StorePath,
         closure: &[&PathInfo],
@@ -145,9 +145,9 @@ impl PeerFetcher {
                 let missing = nix.missing(closure).await?;
                 match self.copy(nix, peers, &host, runner, &missing).await {
                     Ok(()) => return Ok(()),
-                    Err(FetchError::Local(reason)) => return Err(reason),
-                    Err(FetchError::Transient(reason)) => reason,
-                    Err(FetchError::Mismatch(reason)) => {
+                    Err(CacheFetchError::Local(reason)) => return Err(reason),
+                    Err(CacheFetchError::Transient(reason)) => reason,
+                    Err(CacheFetchError::Mismatch(reason)) => {
                         history.mismatches.insert(key, (Instant::now(), reason.clone()));
                         reason
                     }
@@ -162,25 +162,25 @@ impl PeerFetcher {
 
     async fn copy(
         &self,
-        nix: &Program,
+        nix: &NixProgram,
         peers: &dyn StorePeers,
         host: &str,
         runner: &StorePath,
         mut missing: &[&PathInfo],
-    ) -> Result<(), FetchError> {
+    ) -> Result<(), CacheFetchError> {
         check_free_space(Path::new(STORE), missing)?;
         while !missing.is_empty() {
             let (batch, later) = missing.split_at(first_batch(missing));
             let paths: Vec<_> = batch.iter().map(|listed| listed.path.clone()).collect();
-            let archives = peers.read(host, runner, &paths).await.map_err(FetchError::Transient)?;
+            let archives = peers.read(host, runner, &paths).await.map_err(CacheFetchError::Transient)?;
             let cache = Cache::create(&self.dir)?;
             check_free_space(cache.dir(), batch)?;
             cache.receive(archives, batch).await?;
             nix.substitute(&paths, cache.dir()).await.map_err(|complaint| {
                 if complaint.contains("hash mismatch") {
-                    FetchError::Mismatch(complaint)
+                    CacheFetchError::Mismatch(complaint)
                 } else {
-                    FetchError::Local(complaint)
+                    CacheFetchError::Local(complaint)
                 }
             })?;
             missing = later;
@@ -200,7 +200,7 @@ fn first_batch(missing: &[&PathInfo]) -> usize {
 }
 
 /// Checks that `paths` fit on the disk before any is downloaded.
-fn check_free_space(at: &Path, paths: &[&PathInfo]) -> Result<(), FetchError> {
+fn check_free_space(at: &Path, paths: &[&PathInfo]) -> Result<(), CacheFetchError> {
     // If the free space is unknown, a full disk shows up as a write error.
     let Ok(Space { free_bytes: free, .. }) = Space::of(at) else { return Ok(()) };
     let needed = paths.iter().map(|listed| listed.size).sum::<u64>();
@@ -209,7 +209,7 @@ fn check_free_space(at: &Path, paths: &[&PathInfo]) -> Result<(), FetchError> {
         return Ok(());
     }
     let at = at.display();
-    Err(FetchError::Local(format!(
+    Err(CacheFetchError::Local(format!(
         "the copy requires {} MiB, but {at} has only {} MiB free; free up space there",
         mib(needed),
         mib(free)

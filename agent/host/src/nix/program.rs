@@ -15,12 +15,12 @@ use super::contents::PathInfo;
 pub const MAX_STDERR_CHARS: usize = 1000;
 
 #[derive(Debug, Clone)]
-pub struct Program(pub PathBuf);
+pub struct NixProgram(pub PathBuf);
 
 /// The standard output of a successful command, or the error message of a failed one.
 pub type CommandResult = Result<String, String>;
 
-impl Program {
+impl NixProgram {
     /// # Errors
     /// As [`program::run`].
     pub async fn run(&self, arguments: &[&str], timeout: Duration) -> io::Result<CommandResult> {

@@ -25,7 +25,7 @@ use crate::systemd::switch::LastSwitch;
 
 /// When a file is removed at the latest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Lifetime {
+pub(crate) enum FileLifetime {
     /// When the launcher attempts the next start. The relay may then record a hold for that start.
     Hypervisor,
     /// When the fence and the relay have allowed the next start.
@@ -40,7 +40,7 @@ pub(crate) enum Lifetime {
 
 struct Declaration {
     extension: &'static str,
-    lifetime: Lifetime,
+    lifetime: FileLifetime,
     /// The position that identifies the file in a live migration. A new one takes the next number.
     position: Option<usize>,
 }
@@ -59,7 +59,7 @@ macro_rules! instance_files {
 
         const FILES: &[Declaration] = &[$(Declaration {
             extension: $extension,
-            lifetime: Lifetime::$lifetime,
+            lifetime: FileLifetime::$lifetime,
             position: instance_files!(@position $($position)?),
         }),*];
     };
@@ -140,14 +140,14 @@ impl RunDir {
     }
 
     /// Removes the files with exactly this lifetime.
-    pub(crate) fn expire(&self, instance: &InstanceId, lifetime: Lifetime) -> Result<(), FileError> {
+    pub(crate) fn expire(&self, instance: &InstanceId, lifetime: FileLifetime) -> Result<(), FileError> {
         let mut expired = FILES.iter().filter(|file| file.lifetime == lifetime);
         expired.try_for_each(|file| remove(&self.instance_file(instance, file.extension)))
     }
 
     /// Removes the files of an instance that the agent has stopped.
     pub(crate) fn end_placement(&self, instance: &InstanceId) -> Result<(), FileError> {
-        for lifetime in [Lifetime::Hypervisor, Lifetime::Boot, Lifetime::Placement] {
+        for lifetime in [FileLifetime::Hypervisor, FileLifetime::Boot, FileLifetime::Placement] {
             self.expire(instance, lifetime)?;
         }
         self.vm_run(instance).remove()
@@ -196,11 +196,11 @@ mod tests {
     #[test]
     fn files_keep_their_released_names_and_lifetimes() {
         assert_eq!(
-            removed_by(|run_dir, db| run_dir.expire(db, Lifetime::Hypervisor)),
+            removed_by(|run_dir, db| run_dir.expire(db, FileLifetime::Hypervisor)),
             "awaits-mirror backup-hold clock-behind disk-error disk-full disk-io gaps image-faults paused powered-off thaw"
         );
         assert_eq!(
-            removed_by(|run_dir, db| run_dir.expire(db, Lifetime::Boot)),
+            removed_by(|run_dir, db| run_dir.expire(db, FileLifetime::Boot)),
             "addresses alive cleaned failing switch"
         );
         assert_eq!(

@@ -11,7 +11,7 @@ use blixard_model::types::UsbSelector;
 
 use super::data_directories::DataDirectory;
 use super::declared_volumes::DeclaredVolume;
-use super::{Runner, Share, UnreadableFile};
+use super::{Runner, UnreadableFile, VirtiofsShare};
 
 const ADDRESSES: &str = "bin/blixard-addresses";
 const BRIDGES: &str = "bin/blixard-bridges";
@@ -124,7 +124,7 @@ impl Runner {
     }
 
     /// Returns the virtiofsd command of a read-only share, if it has one.
-    pub fn directory_share_daemon(&self, share: &Share) -> Option<PathBuf> {
+    pub fn directory_share_daemon(&self, share: &VirtiofsShare) -> Option<PathBuf> {
         self.existing(&format!("{DIRECTORY_SHARE_PREFIX}{}", share.socket.file_name()?.to_str()?))
     }
 

@@ -17,7 +17,7 @@ const VIRTIOFS: &str = "share/microvm/virtiofs";
 pub(super) const SYSTEM: &str = "share/microvm/system";
 
 /// A virtiofs share that a runner declares.
-pub struct Share {
+pub struct VirtiofsShare {
     pub tag: String,
     pub source: PathBuf,
     /// Relative to the VM's working directory, unless it is absolute.
@@ -67,11 +67,11 @@ impl Runner {
         DEVICES.iter().flat_map(|list| read_lines(&self.0.join(list))).collect()
     }
 
-    pub fn virtiofs_shares(&self) -> Vec<Share> {
+    pub fn virtiofs_shares(&self) -> Vec<VirtiofsShare> {
         let share = |entry: fs::DirEntry| {
             let path_in = |file| PathBuf::from(read_text(&entry.path().join(file)).unwrap_or_default().trim());
             let tag = entry.file_name().to_string_lossy().into_owned();
-            Share { tag, source: path_in("source"), socket: path_in("socket") }
+            VirtiofsShare { tag, source: path_in("source"), socket: path_in("socket") }
         };
         fs::read_dir(self.0.join(VIRTIOFS)).into_iter().flatten().flatten().map(share).collect()
     }

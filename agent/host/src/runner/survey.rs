@@ -27,7 +27,7 @@ pub enum GuestMachineId {
 }
 
 #[derive(Default, PartialEq, Eq, Debug)]
-pub struct Survey {
+pub struct RunnerSurvey {
     pub host_name: Option<String>,
     pub machine_id: Option<GuestMachineId>,
     /// Volume images as declared: relative to the VM's directory, or absolute.
@@ -40,7 +40,7 @@ pub struct Survey {
     pub taps: Vec<String>,
 }
 
-impl Survey {
+impl RunnerSurvey {
     /// Reads a runner. `toplevel` is where the host may have a link to the guest's system.
     pub fn of(runner: &Runner, toplevel: &Path) -> Self {
         let arguments = runner.script().option_values();

@@ -18,23 +18,23 @@ use blixard_model::types::Hash;
 use blixard_sys::{durable, ignore_missing};
 
 use super::{ROOT, SharedStorage, StorageError};
-use crate::fence::unsynced::Record;
+use crate::fence::unsynced::UnsyncedRecord;
 use crate::files::names_in;
 
 const DIRECTORY: &str = ".claims";
 
 /// Claims the images that a run writes to, and drops the claims that earlier runs of the instance have on them.
-pub fn take(storage: &SharedStorage, run: &Record) -> Result<(), StorageError> {
+pub fn take(storage: &SharedStorage, run: &UnsyncedRecord) -> Result<(), StorageError> {
     add(storage, run)?.iter().try_for_each(Claim::remove)
 }
 
 /// Like [`take`], for the target of a live migration. The source keeps its claims, because the migration may fail.
-pub fn join(storage: &SharedStorage, run: &Record) -> Result<(), StorageError> {
+pub fn join(storage: &SharedStorage, run: &UnsyncedRecord) -> Result<(), StorageError> {
     add(storage, run).map(drop)
 }
 
 /// Claims the images that a run writes to, and returns the claims of the instance's other runs.
-fn add(storage: &SharedStorage, run: &Record) -> Result<Vec<Claim>, StorageError> {
+fn add(storage: &SharedStorage, run: &UnsyncedRecord) -> Result<Vec<Claim>, StorageError> {
     let written = storage.images.iter().filter(|image| !image.read_only);
     let images: BTreeMap<_, _> = written.map(|image| (key(&storage.mount_point, &image.path), &image.path)).collect();
     if images.is_empty() {
@@ -62,7 +62,7 @@ fn add(storage: &SharedStorage, run: &Record) -> Result<Vec<Claim>, StorageError
 }
 
 /// Drops the claims of a run.
-pub fn release(storage: &SharedStorage, run: &Record) -> Result<(), StorageError> {
+pub fn release(storage: &SharedStorage, run: &UnsyncedRecord) -> Result<(), StorageError> {
     let path = directory(storage);
     let claims = list(&path).map_err(|cause| StorageError::Access { path, cause })?;
     claims.iter().filter(|claim| claim.run == run.name()).try_for_each(Claim::remove)
@@ -108,14 +108,18 @@ fn list(directory: &Path) -> io::Result<Vec<Claim>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shared_storage::Image;
+    use crate::shared_storage::SharedImage;
 
-    fn run(name: &str) -> Record {
-        Record { instance: name.split('.').next().unwrap().parse().unwrap(), path: format!("/run/{name}.json").into() }
+    fn run(name: &str) -> UnsyncedRecord {
+        UnsyncedRecord {
+            instance: name.split('.').next().unwrap().parse().unwrap(),
+            path: format!("/run/{name}.json").into(),
+        }
     }
 
     fn storage(mount: &Path, images: &[&str]) -> SharedStorage {
-        let images = images.iter().map(|name| Image { path: mount.join(name), ..Image::default() }).collect();
+        let images =
+            images.iter().map(|name| SharedImage { path: mount.join(name), ..SharedImage::default() }).collect();
         SharedStorage { mount_point: mount.to_owned(), images, ..SharedStorage::default() }
     }
 

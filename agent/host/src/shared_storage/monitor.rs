@@ -115,7 +115,12 @@ fn record_runners(run_dir: &RunDir, mount_point: &Path, ids: &AccountIds) -> io:
     results.into_iter().collect()
 }
 
-fn record_runner(run_dir: &RunDir, mount_point: &Path, ids: &AccountIds, run: &unsynced::Record) -> io::Result<()> {
+fn record_runner(
+    run_dir: &RunDir,
+    mount_point: &Path,
+    ids: &AccountIds,
+    run: &unsynced::UnsyncedRecord,
+) -> io::Result<()> {
     let Some(chosen) = runner_history::pending(run_dir, &run.instance) else { return Ok(()) };
     let storage = run_dir::read::<SharedStorage>(&run.path).map_err(io::Error::other)?;
     if storage.is_none_or(|storage| storage.mount_point != mount_point) {
@@ -172,9 +177,9 @@ fn release_ended(
     run_dir: &RunDir,
     cgroups: &Path,
     mount_point: &Path,
-    sync: impl Fn(&SharedStorage, &unsynced::Record) -> io::Result<()>,
+    sync: impl Fn(&SharedStorage, &unsynced::UnsyncedRecord) -> io::Result<()>,
 ) -> io::Result<Pending> {
-    let release = |record: unsynced::Record| {
+    let release = |record: unsynced::UnsyncedRecord| {
         if !unit_groups(cgroups, &record.instance).iter().all(|group| is_empty(group)) {
             return Ok(Pending::Nothing);
         }
@@ -225,7 +230,7 @@ mod tests {
     use blixard_model::types::{Failover, InstanceId};
 
     use super::*;
-    use crate::shared_storage::Image;
+    use crate::shared_storage::SharedImage;
 
     fn populate(group: &Path, is_populated: bool) {
         fs::create_dir_all(group).unwrap();
@@ -266,7 +271,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("a.img"), "data").unwrap();
         let synced = |name: &str| {
-            let images = vec![Image { path: dir.path().join(name), ..Image::default() }];
+            let images = vec![SharedImage { path: dir.path().join(name), ..SharedImage::default() }];
             sync(&SharedStorage { images, ..SharedStorage::default() }).is_ok()
         };
         assert_eq!(["a.img", "absent.img", "a.img/b"].map(synced), [true, true, false]);

@@ -143,7 +143,7 @@ fn create_once(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shared_storage::Image;
+    use crate::shared_storage::SharedImage;
 
     struct Host {
         dir: tempfile::TempDir,
@@ -156,7 +156,7 @@ mod tests {
             for name in ["mnt/blixard", "local"] {
                 fs::create_dir_all(dir.path().join(name)).unwrap();
             }
-            let image = |name| Image {
+            let image = |name| SharedImage {
                 path: dir.path().join("mnt/blixard/db-0").join(name),
                 auto_create: true,
                 read_only: false,

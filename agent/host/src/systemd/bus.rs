@@ -161,7 +161,7 @@ impl Bus {
     /// Calls a manager method that queues a job, and waits for the job's result.
     ///
     /// # Errors
-    /// See [`Bus::begin_job`] and [`Job::wait`].
+    /// See [`Bus::begin_job`] and [`SystemdJob::wait`].
     pub async fn job<B: Serialize + DynamicType + Sync>(
         &self,
         method: &'static str,
@@ -178,10 +178,10 @@ impl Bus {
         &self,
         method: &'static str,
         body: &B,
-    ) -> Result<Job, BusError> {
+    ) -> Result<SystemdJob, BusError> {
         // Subscribe before the call, because the job may finish before the reply is read.
         let events = self.jobs.subscribe();
-        Ok(Job { path: self.manager(method, body).await?, events })
+        Ok(SystemdJob { path: self.manager(method, body).await?, events })
     }
 
     /// Keeps an idle unit loaded until the returned guard is dropped.
@@ -239,12 +239,12 @@ impl Drop for UnitRef {
 
 /// A systemd job.
 #[derive(Debug)]
-pub struct Job {
+pub struct SystemdJob {
     path: OwnedObjectPath,
     events: broadcast::Receiver<JobEvent>,
 }
 
-impl Job {
+impl SystemdJob {
     /// Waits for the job's result, such as `done`, `failed` or `canceled`.
     ///
     /// # Errors

@@ -11,7 +11,7 @@ use blixard_model::types::InstanceId;
 use blixard_model::unit::{GuestAccess, Observed};
 use tokio::task::JoinHandle;
 
-use crate::guest::exec::{self, Connection, ExecError};
+use crate::guest::exec::{self, ExecConnection, ExecError};
 use crate::guest::{agent_exec, network};
 use crate::hypervisor::guest_agent::{GuestAgent, GuestAgentError};
 use crate::run_dir::RunDir;
@@ -130,7 +130,7 @@ async fn set_clock_by_login(access: &GuestAccess) -> Result<(), ExecError> {
 
 async fn time_command(access: &GuestAccess, command: &str) -> Result<Duration, ExecError> {
     let began = Instant::now();
-    exec::run(access, command, CLOCK_COMMAND_TIMEOUT, Connection::Dedicated).await.map(|()| began.elapsed())
+    exec::run(access, command, CLOCK_COMMAND_TIMEOUT, ExecConnection::Dedicated).await.map(|()| began.elapsed())
 }
 
 /// Returns a command that steps the clock to `seconds`, unless it is as close as this method can get.

@@ -11,7 +11,7 @@ use super::BusError;
 use super::switch::LiveSwitchError;
 use crate::console::serial::MAX_VIEWERS;
 use crate::fence;
-use crate::guest::network::ConnectError;
+use crate::guest::network::GuestConnectError;
 use crate::nix::NixError;
 use crate::run_dir::FileError;
 use crate::runner::RUN_PROGRAM;
@@ -77,7 +77,7 @@ pub enum UnitsError {
     #[error("{instance} is suspended, because its host has no lease\nhint: see `blixard status` on that host")]
     Suspended { instance: InstanceId },
     #[error(transparent)]
-    GuestPort(#[from] ConnectError),
+    GuestPort(#[from] GuestConnectError),
     /// The VM keeps running unchanged and must be restarted.
     #[error("cannot switch {instance} to its new system without a restart")]
     LiveSwitch { instance: InstanceId, source: LiveSwitchError },

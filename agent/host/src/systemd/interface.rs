@@ -24,7 +24,7 @@ use crate::runner::Runner;
 use crate::volumes::backup_history::TargetKind;
 
 /// The units of one host.
-pub trait Units: Send + Sync + 'static {
+pub trait HostUnits: Send + Sync + 'static {
     /// Returns every instance and task that has a loaded unit, a file or a GC root on this host.
     ///
     /// # Errors

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use blixard_model::migration::Mobility;
 use blixard_model::types::{Attempt, Generation, InstanceId, NodeEpoch, StorePath};
-use blixard_model::unit::{Incoming, Observed, VmUnit};
+use blixard_model::unit::{IncomingGuest, Observed, VmUnit};
 
 use super::{Systemd, UnitsError, file_error, runners, vm_unit};
 use crate::migration::{MigrationHold, held_for};
@@ -41,7 +41,7 @@ impl<N: NixStore> Systemd<N> {
         &self,
         vm: &VmUnit,
         epoch: NodeEpoch,
-        incoming: &Incoming,
+        incoming: &IncomingGuest,
     ) -> Result<(), UnitsError> {
         let instance = vm.instance.clone();
         if *incoming.runner() != vm.runner {

@@ -10,7 +10,7 @@ use blixard_model::unit::UnitPhase;
 use blixard_sys::ignore_missing;
 use zbus::{OwnedObjectPath, Variant};
 
-use super::bus::{Bus, BusError, Job};
+use super::bus::{Bus, BusError, SystemdJob};
 use super::observe;
 use super::{STOP_PREFIX, UNIT_INTERFACE, UnitsError};
 
@@ -19,13 +19,13 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
-pub struct Services {
+pub struct SystemdServices {
     pub bus: Bus,
     /// The directory of systemd's runtime settings.
     pub control_dir: PathBuf,
 }
 
-impl Services {
+impl SystemdServices {
     /// Queues a unit's start job after `installed` has written the launcher's files. Returns the job and the result of
     /// setting the limits. If that failed, the caller must stop the unit.
     ///
@@ -38,7 +38,7 @@ impl Services {
         cpus: u32,
         memory_max_mib: u64,
         installed: impl Future<Output = Result<(), UnitsError>>,
-    ) -> Result<(Job, Result<(), UnitsError>), UnitsError> {
+    ) -> Result<(SystemdJob, Result<(), UnitsError>), UnitsError> {
         let begun = async {
             installed.await?;
             // Mode "fail" keeps the start from replacing a stop in progress.
@@ -180,7 +180,7 @@ impl Services {
 }
 
 /// Waits for a unit's start job to finish.
-pub async fn wait_for_start(unit: String, job: Job) -> Result<(), UnitsError> {
+pub async fn wait_for_start(unit: String, job: SystemdJob) -> Result<(), UnitsError> {
     match job.wait().await {
         Ok(result) if result == "done" => Ok(()),
         Ok(result) => Err(UnitsError::StartFailed { unit, result }),

@@ -15,7 +15,7 @@ use blixard_model::unit::{Unready, VmUnit};
 use serde::{Deserialize, Serialize};
 
 use super::{Systemd, UnitsError, file_error, vm_unit};
-use crate::guest::exec::{self, Connection, ExecError};
+use crate::guest::exec::{self, ExecConnection, ExecError};
 use crate::guest::network;
 use crate::nix::NixStore;
 use crate::run_dir::{self, RunDir};
@@ -112,7 +112,7 @@ impl<N: NixStore> Systemd<N> {
         let is_rollback = last.as_ref().is_some_and(|last| last.from == vm.runner);
 
         let access = network::guest_access(&self.run_dir, &vm.instance);
-        let result = exec::run(&access, &command, SWITCH_TIMEOUT, Connection::Dedicated).await;
+        let result = exec::run(&access, &command, SWITCH_TIMEOUT, ExecConnection::Dedicated).await;
         let has_failed_units = matches!(result, Err(ExecError::Failed { status: UNITS_FAILED, .. }));
         let failure = match result {
             Ok(()) => None,

@@ -8,7 +8,7 @@ use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use super::{Chunk, End, Frame, Kind, Stream, Writer, create_file, frame, read_frame};
+use super::{Frame, Kind, OutputChunk, OutputStream, RecordingEnd, Writer, create_file, frame, read_frame};
 use crate::files::fd_passing;
 
 /// A connection to the service. After a failure it discards the output, and the recording has no end.
@@ -23,12 +23,12 @@ impl Recording {
         Ok(Self(Some(service)))
     }
 
-    pub fn append(&mut self, stream: Stream, at: u64, data: &[u8]) {
+    pub fn append(&mut self, stream: OutputStream, at: u64, data: &[u8]) {
         self.send(Kind::Data(stream), at, data);
     }
 
     /// Ends the recording, and waits until the service has written it.
-    pub fn end(mut self, end: End) {
+    pub fn end(mut self, end: RecordingEnd) {
         self.send(Kind::End(end), 0, &[]);
         // The service responds by closing the connection.
         let _ = self.0.map(|mut service| service.read_exact(&mut [0]));
@@ -53,9 +53,9 @@ fn serve(client: UnixStream) -> io::Result<()> {
     let mut frames = BufReader::new(client);
     let end = loop {
         match read_frame(&mut frames)? {
-            Some(Frame::Data(Chunk { stream, at, data })) => writer.append(stream, at, &data),
+            Some(Frame::Data(OutputChunk { stream, at, data })) => writer.append(stream, at, &data),
             Some(Frame::End(end)) => break end,
-            None => break End::Interrupted,
+            None => break RecordingEnd::Interrupted,
         }
     };
     writer.end(end);
@@ -73,13 +73,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("socket");
         let listener = UnixListener::bind(&socket).unwrap();
-        for end in [End::Complete, End::Interrupted] {
+        for end in [RecordingEnd::Complete, RecordingEnd::Interrupted] {
             let path = dir.path().join(format!("{end:?}"));
             let mut recording = Recording::start(&socket, &path).unwrap();
             let (client, _) = listener.accept().unwrap();
             let service = std::thread::spawn(|| serve(client));
-            recording.append(Stream::Stderr, 1, b"text");
-            if end == End::Complete {
+            recording.append(OutputStream::Stderr, 1, b"text");
+            if end == RecordingEnd::Complete {
                 recording.end(end);
             } else {
                 drop(recording);

@@ -76,7 +76,7 @@ impl Output {
 }
 
 /// The sandbox's side of the connections.
-pub struct Server {
+pub struct AttachServer {
     pub addresses: Vec<SocketAddr>,
     /// The port of the guest that a client's port 22 stands for.
     pub login_port: Option<u16>,
@@ -84,7 +84,7 @@ pub struct Server {
     pub keyboard: tokio::sync::Mutex<ChildStdin>,
 }
 
-impl Server {
+impl AttachServer {
     /// Serves connections until the listener fails. The runtime must have only one thread.
     pub async fn run(self, listener: UnixListener) {
         let server = Arc::new(self);

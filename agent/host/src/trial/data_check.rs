@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use blixard_model::unit::GuestAccess;
 
-use crate::guest::exec::{self, Connection, ExecError};
+use crate::guest::exec::{self, ExecConnection, ExecError};
 use crate::runner::data_directories::UnusedDirectory;
 use crate::shell::quoted;
 
@@ -39,7 +39,7 @@ pub async fn check(access: &GuestAccess, directory: &UnusedDirectory) -> Result<
     let old = directory.visible_at.as_deref().unwrap_or_default();
     let new: Vec<_> = directory.successors.iter().map(|path| quoted(path)).collect();
     let command = format!("set -- {} {}\n{SCRIPT}", quoted(old), new.join(" "));
-    match exec::output(access, &command, TIMEOUT, Connection::Shared).await?.lines().next_back() {
+    match exec::output(access, &command, TIMEOUT, ExecConnection::Shared).await?.lines().next_back() {
         Some("migrated") => Ok(DataState::Migrated),
         Some("earlier") => Ok(DataState::Earlier),
         Some("fresh") => Ok(DataState::Fresh),

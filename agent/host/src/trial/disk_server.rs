@@ -23,7 +23,7 @@ const MAX_OPTION_BYTES: usize = 8192;
 /// The protocol's default limit.
 const MAX_REQUEST_BYTES: usize = 32 << 20;
 
-pub struct Export {
+pub struct DiskExport {
     pub image: String,
     pub bytes: u64,
     pub disk: Arc<Mutex<Overlay>>,
@@ -35,9 +35,9 @@ pub struct Export {
 pub struct DiskServer(UnixListener);
 
 impl DiskServer {
-    pub fn start(listener: UnixListener, exports: Vec<Export>) -> io::Result<Self> {
+    pub fn start(listener: UnixListener, exports: Vec<DiskExport>) -> io::Result<Self> {
         let server = Self(listener.try_clone()?);
-        let exports: Arc<[Export]> = exports.into();
+        let exports: Arc<[DiskExport]> = exports.into();
         thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
                 let exports = Arc::clone(&exports);
@@ -55,7 +55,7 @@ impl Drop for DiskServer {
     }
 }
 
-impl Export {
+impl DiskExport {
     /// Performs a request, and returns its NBD error.
     fn perform(&self, request: impl FnOnce(&mut Overlay) -> Result<(), OverlayError>) -> u32 {
         let image = self.image.clone();
@@ -70,7 +70,7 @@ impl Export {
 }
 
 /// Serves a client until it sends anything but a valid read or write.
-fn serve(mut client: &UnixStream, exports: &[Export]) -> io::Result<()> {
+fn serve(mut client: &UnixStream, exports: &[DiskExport]) -> io::Result<()> {
     let export = negotiate(client, exports)?;
     loop {
         let mut request = [0; 28];
@@ -102,7 +102,7 @@ fn serve(mut client: &UnixStream, exports: &[Export]) -> io::Result<()> {
 }
 
 /// Performs the handshake, and returns the export that the client has chosen.
-fn negotiate<'a>(mut client: &UnixStream, exports: &'a [Export]) -> io::Result<&'a Export> {
+fn negotiate<'a>(mut client: &UnixStream, exports: &'a [DiskExport]) -> io::Result<&'a DiskExport> {
     client.write_all(GREETING)?;
     client.read_exact(&mut [0; 4])?;
 
@@ -138,9 +138,9 @@ mod tests {
     use super::*;
     use crate::volumes::copy::ImageFile;
 
-    fn export(image: File, scratch: File) -> Export {
+    fn export(image: File, scratch: File) -> DiskExport {
         let disk = Overlay::new(Box::new(ImageFile::new(image).unwrap()), scratch);
-        Export { image: "data.img".into(), bytes: 2 << 20, disk: Arc::new(Mutex::new(disk)), fault: <_>::default() }
+        DiskExport { image: "data.img".into(), bytes: 2 << 20, disk: Arc::new(Mutex::new(disk)), fault: <_>::default() }
     }
 
     /// Serves 1 MiB of the byte 7 as a disk of 2 MiB.

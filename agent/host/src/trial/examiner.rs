@@ -11,9 +11,9 @@ use blixard_sys::duration::age;
 use super::attach::Output;
 use super::console::ConsoleReader;
 use super::data_check::{self, DataState};
-use super::protocol::{Failure, Plan, Report, Symptom, Test};
-use super::sandbox::Job;
-use super::verdict::{CheckResult, Judge, Verdict};
+use super::protocol::{SandboxPlan, SandboxReport, Symptom, Test, TrialFailure};
+use super::sandbox::JobConnection;
+use super::verdict::{BootVerdict, CheckResult, Judge};
 use crate::guest::units::{self, FaultyUnits, LOG_LINES, MAX_LOGGED_UNITS};
 use crate::health::{CheckError, CheckFailure, run_check};
 use crate::runner::data_directories::UnusedDirectory;
@@ -26,20 +26,20 @@ const UNITS_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_LINE_BYTES: usize = 300;
 
 pub struct Examiner<'a> {
-    pub plan: &'a Plan,
+    pub plan: &'a SandboxPlan,
     pub access: &'a GuestAccess,
     pub console: &'a Output,
     pub console_reader: &'a Mutex<ConsoleReader>,
-    pub job: &'a Job,
+    pub job: &'a JobConnection,
 }
 
 impl Examiner<'_> {
     /// Returns the report with the verdict.
-    pub async fn verdict(&self) -> Report {
+    pub async fn verdict(&self) -> SandboxReport {
         let Some(check) = &self.plan.system.unit.ready else {
             // A control without a check gets this long to boot.
             tokio::time::sleep(self.plan.system.settle).await;
-            return Report::Unchecked;
+            return SandboxReport::Unchecked;
         };
 
         let readiness = tokio::select! {
@@ -47,7 +47,7 @@ impl Examiner<'_> {
             reason = self.await_dead_end() => {
                 let log = last_lines(&self.console.tail());
                 let symptom = Symptom::Stuck;
-                return Report::Unready(Failure { detail: reason.clone(), reason, symptom, units: Vec::new(), log });
+                return SandboxReport::Unready(TrialFailure { detail: reason.clone(), reason, symptom, units: Vec::new(), log });
             }
         };
         if let Some(test) = &self.plan.test
@@ -57,15 +57,15 @@ impl Examiner<'_> {
         }
 
         match readiness {
-            Err(failure) => Report::Unready(self.with_evidence(failure).await),
+            Err(failure) => SandboxReport::Unready(self.with_evidence(failure).await),
             Ok(()) => match &self.plan.test {
                 Some(test) => self.verdict_of_ready_guest(test).await,
-                None => Report::Ready,
+                None => SandboxReport::Ready,
             },
         }
     }
 
-    async fn verdict_of_ready_guest(&self, test: &Test) -> Report {
+    async fn verdict_of_ready_guest(&self, test: &Test) -> SandboxReport {
         let broken = FaultyUnits::read(self.access).await.unwrap_or_default().broken;
 
         // A migration that has failed has used the old files too, and a service also starts with an empty directory.
@@ -73,13 +73,14 @@ impl Examiner<'_> {
             && let Some(unit) = broken.difference(&test.excused_units).next()
         {
             let reason = format!("{unit} failed, so the data in {} may not have been migrated", directory.path);
-            let failure = Failure { reason, symptom: Symptom::Check(CheckFailure::Units), ..Failure::default() };
-            return Report::Unready(self.with_evidence(failure).await);
+            let failure =
+                TrialFailure { reason, symptom: Symptom::Check(CheckFailure::Units), ..TrialFailure::default() };
+            return SandboxReport::Unready(self.with_evidence(failure).await);
         }
-        if broken.is_empty() { Report::Ready } else { Report::ReadyDespite(broken) }
+        if broken.is_empty() { SandboxReport::Ready } else { SandboxReport::ReadyDespite(broken) }
     }
 
-    async fn await_readiness(&self, check: &HealthCheck) -> Result<(), Failure> {
+    async fn await_readiness(&self, check: &HealthCheck) -> Result<(), TrialFailure> {
         let system = &self.plan.system;
         let started = Instant::now();
         let mut judge = Judge::new(system.settle, system.unit.start_timeout(true).expect("there is a default"));
@@ -99,17 +100,21 @@ impl Examiner<'_> {
 
             match (judge.record(result, started.elapsed()), checked) {
                 (None, _) => {}
-                (Some(Verdict::Unready), Err(error)) => {
+                (Some(BootVerdict::Unready), Err(error)) => {
                     let is_timeout = result != CheckResult::Broken;
                     let reason =
                         if is_timeout { format!("after {}, {reason}", span(started.elapsed())) } else { reason };
-                    return Err(Failure { reason, symptom: Symptom::Check(error.kind()), ..Failure::default() });
+                    return Err(TrialFailure {
+                        reason,
+                        symptom: Symptom::Check(error.kind()),
+                        ..TrialFailure::default()
+                    });
                 }
                 (Some(_), _) => return Ok(()),
             }
 
             if reason != reported {
-                self.job.send(Report::Waiting(reason.clone())).await;
+                self.job.send(SandboxReport::Waiting(reason.clone())).await;
                 reported = reason;
             }
             tokio::time::sleep(pause).await;
@@ -128,12 +133,12 @@ impl Examiner<'_> {
     }
 
     /// Returns the verdict if the guest has left data behind, or is ready and cannot show that it has not.
-    async fn check_data(&self, test: &Test, is_ready: bool) -> Option<Report> {
+    async fn check_data(&self, test: &Test, is_ready: bool) -> Option<SandboxReport> {
         let mut doubt = None;
         for directory in &test.replaced_directories {
             let UnusedDirectory { unit, path: old, successors, .. } = directory;
             let new = successors.join(" and ");
-            self.job.send(Report::Waiting(format!("checking that the data in {old} was migrated"))).await;
+            self.job.send(SandboxReport::Waiting(format!("checking that the data in {old} was migrated"))).await;
 
             match data_check::check(self.access, directory).await {
                 Ok(DataState::Migrated) => {}
@@ -145,7 +150,7 @@ impl Examiner<'_> {
                     } else {
                         format!("{unit} starts on the new directory {new}, and nothing has migrated its data in {old}")
                     };
-                    return Some(Report::Unready(Failure {
+                    return Some(SandboxReport::Unready(TrialFailure {
                         reason,
                         symptom: Symptom::DataLeftBehind,
                         ..<_>::default()
@@ -168,15 +173,15 @@ impl Examiner<'_> {
         }
 
         // An unready guest has a failure of its own to report.
-        if is_ready { doubt.map(Report::Aborted) } else { None }
+        if is_ready { doubt.map(SandboxReport::Aborted) } else { None }
     }
 
     /// Adds the guest's faulty units and their logs. If it has none, or does not say, the log is the end of its console.
-    async fn with_evidence(&self, failure: Failure) -> Failure {
+    async fn with_evidence(&self, failure: TrialFailure) -> TrialFailure {
         let FaultyUnits { broken, starting } = FaultyUnits::read(self.access).await.unwrap_or_default();
         let mut units = Vec::from_iter(if broken.is_empty() { starting } else { broken });
         if units.is_empty() {
-            return Failure { log: last_lines(&self.console.tail()), ..failure };
+            return TrialFailure { log: last_lines(&self.console.tail()), ..failure };
         }
 
         // Those that the control lacks come first, because only the first ones get their logs.
@@ -189,7 +194,7 @@ impl Examiner<'_> {
                 log.extend(lines.iter().map(|line| format!("  {line}")));
             }
         }
-        Failure { units, log, ..failure }
+        TrialFailure { units, log, ..failure }
     }
 }
 

@@ -14,14 +14,14 @@ use tokio::runtime::Handle;
 
 use super::directory::{self, listen};
 use super::isolation::{self, Obstacle, Substitutes};
-use super::protocol::Plan;
+use super::protocol::SandboxPlan;
 use crate::account::AccountIds;
 use crate::confinement::Confinement;
 use crate::guest::cloud_init::{self, CloudInitError};
 use crate::guest::credentials::{self, CredentialsError};
 use crate::guest::directory_shares::{self, DirectoryShareError};
 use crate::guest::{login, saved_files, shares};
-use crate::hypervisor::shutdown::Hypervisor;
+use crate::hypervisor::shutdown::RunningHypervisor;
 use crate::import::seed;
 use crate::runner::Runner;
 use crate::shell::quoted;
@@ -30,17 +30,17 @@ use crate::shell::quoted;
 const VIRTIOFSD_VARIABLE: &str = "BLIXARD_VIRTIOFSD";
 
 /// Why a runner cannot start. The launcher would fail to start an instance for the same reason.
-pub type StartError = Box<dyn Error + Send + Sync>;
+pub type RunnerStartError = Box<dyn Error + Send + Sync>;
 
 /// Returns whether the host lacks a secret or a directory, which the switch to the new system may install.
-pub fn is_unmet_need(error: &StartError) -> bool {
+pub fn is_unmet_need(error: &RunnerStartError) -> bool {
     matches!(error.downcast_ref(), Some(CredentialsError::Read { .. }))
         || matches!(error.downcast_ref(), Some(CloudInitError::Read { .. }))
         || matches!(error.downcast_ref(), Some(DirectoryShareError::Unreadable { .. }))
 }
 
 /// Starts the runner in its view, with pipes for its console and its messages. Must be called in a Tokio runtime.
-pub fn start(plan: &Plan, owner: &AccountIds, public_key: Option<String>) -> Result<Child, StartError> {
+pub fn start(plan: &SandboxPlan, owner: &AccountIds, public_key: Option<String>) -> Result<Child, RunnerStartError> {
     let unit = &plan.system.unit;
     let runner = &Runner::of(&unit.runner);
     let work_dir = &plan.work_dir;
@@ -89,7 +89,7 @@ fn plan_view(vm: &VmName, runner: &Runner, work_dir: &Path, owner: &AccountIds) 
 }
 
 /// Starts a daemon for each share, which ends with the unit. Returns the sockets for [`Substitutes::shares`].
-fn serve_shares(runner: &Runner, plan: &Plan) -> io::Result<Vec<(PathBuf, String)>> {
+fn serve_shares(runner: &Runner, plan: &SandboxPlan) -> io::Result<Vec<(PathBuf, String)>> {
     let mut sockets = Vec::new();
     for (number, share) in runner.virtiofs_shares().into_iter().enumerate() {
         let socket = format!(".share-{number}");
@@ -112,13 +112,13 @@ fn serve_shares(runner: &Runner, plan: &Plan) -> io::Result<Vec<(PathBuf, String
 }
 
 /// Shuts the guest of the runner `pid` down within its stop timeout, and returns how that has ended. This blocks.
-pub fn shut_down(plan: &Plan, owner: &AccountIds, pid: Pid) -> Result<ExitCause, StartError> {
+pub fn shut_down(plan: &SandboxPlan, owner: &AccountIds, pid: Pid) -> Result<ExitCause, RunnerStartError> {
     let unit = &plan.system.unit;
     let main = pidfd_open(pid, PidfdFlags::empty())?;
     let runner = Runner::of(&unit.runner);
     Ok(owner.run_as(|| {
         let hypervisor =
-            Hypervisor { runner: &runner, work_dir: &plan.work_dir, pid, main: &main, processes: &|| vec![pid] };
+            RunningHypervisor { runner: &runner, work_dir: &plan.work_dir, pid, main: &main, processes: &|| vec![pid] };
         hypervisor.shut_down(Instant::now() + unit.stop_timeout())
     })??)
 }

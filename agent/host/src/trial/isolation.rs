@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::directory::DISK_SOCKET_OF_RUNNER;
 use crate::files::FileIdentity;
 use crate::net::macvtap;
-use crate::runner::{Runner, SCRATCH, Share};
+use crate::runner::{Runner, SCRATCH, VirtiofsShare};
 use crate::shared_storage::SharedStorage;
 use crate::shell::word;
 
@@ -91,7 +91,7 @@ pub fn obstacles(runner: &Runner) -> Vec<Obstacle> {
 }
 
 /// Returns the runner's command that serves a share read-only, if it has one.
-pub(super) fn share_daemon(runner: &Runner, share: &Share) -> Option<PathBuf> {
+pub(super) fn share_daemon(runner: &Runner, share: &VirtiofsShare) -> Option<PathBuf> {
     match runner.directory_share_daemon(share) {
         None if share.source == Path::new(STORE) => runner.store_share_daemon(),
         daemon => daemon,

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-use crate::volumes::copy::Disk;
+use crate::volumes::copy::ReadableDisk;
 
 /// The unit in which data is copied to the temporary file.
 const CLUSTER_BYTES: u64 = 64 << 10;
@@ -20,7 +20,7 @@ pub enum OverlayError {
 
 /// The disk is followed by zeros, so a copy can give it any greater size.
 pub struct Overlay {
-    base: Box<dyn Disk + Send>,
+    base: Box<dyn ReadableDisk + Send>,
     /// A sparse file that has each written cluster at its own offset.
     scratch: File,
     written: BTreeSet<u64>,
@@ -34,7 +34,7 @@ struct Piece {
 }
 
 impl Overlay {
-    pub fn new(base: Box<dyn Disk + Send>, scratch: File) -> Self {
+    pub fn new(base: Box<dyn ReadableDisk + Send>, scratch: File) -> Self {
         Self { base, scratch, written: BTreeSet::new() }
     }
 

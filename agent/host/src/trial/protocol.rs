@@ -1,4 +1,4 @@
-//! The messages between a volume job and its sandbox, each a line of JSON: one [`Plan`], and then [`Report`]s. Any further
+//! The messages between a volume job and its sandbox, each a line of JSON: one [`SandboxPlan`], and then [`SandboxReport`]s. Any further
 //! byte from the job requests a shutdown of the guest.
 //!
 //! A switch may happen during a job, so the two can be of different releases.
@@ -43,7 +43,7 @@ pub struct Test {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Plan {
+pub struct SandboxPlan {
     pub system: System,
     pub account: Account,
     pub work_dir: PathBuf,
@@ -57,7 +57,7 @@ pub struct Plan {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Report {
+pub enum SandboxReport {
     /// The runner has started, and its console can be attached.
     Started {
         has_network: bool,
@@ -72,9 +72,9 @@ pub enum Report {
     /// The VM has no readiness check.
     Unchecked,
     /// The guest keeps running, but is not checked any longer.
-    Unready(Failure),
+    Unready(TrialFailure),
     /// The runner has exited, or could not be started.
-    Exited(Failure),
+    Exited(TrialFailure),
     /// The requested shutdown has not happened, for this reason.
     NotShutDown(ExitCause),
     /// The copy has ended for a reason that says nothing about its system or its data.
@@ -83,7 +83,7 @@ pub enum Report {
 
 /// Why a copy did not become ready. All text may come from the guest.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Failure {
+pub struct TrialFailure {
     pub reason: String,
     #[serde(default)]
     pub symptom: Symptom,
@@ -113,7 +113,7 @@ pub enum Symptom {
     DataLeftBehind,
 }
 
-impl Failure {
+impl TrialFailure {
     /// Returns whether `control` has failed in the same way. If it has, the cause is probably the isolation.
     pub fn is_explained_by(&self, control: &Self) -> bool {
         self.symptom == control.symptom
@@ -133,8 +133,8 @@ pub fn line(message: &impl Serialize) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn failure(symptom: Symptom, units: &[&str]) -> Failure {
-        Failure { symptom, units: units.iter().map(ToString::to_string).collect(), ..Failure::default() }
+    fn failure(symptom: Symptom, units: &[&str]) -> TrialFailure {
+        TrialFailure { symptom, units: units.iter().map(ToString::to_string).collect(), ..TrialFailure::default() }
     }
 
     #[test]
@@ -150,7 +150,7 @@ mod tests {
             exit(0, Some(ExitCause::Shutdown)),
             exit(0, Some(ExitCause::KernelPanic)),
             exit(256, None),
-            Failure { detail: "no such device".to_owned(), ..exit(256, None) },
+            TrialFailure { detail: "no such device".to_owned(), ..exit(256, None) },
             failure(Symptom::OutOfMemory, &[]),
         ];
         for tested in &distinct {

@@ -15,12 +15,12 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::process::Child;
 use tokio::sync::{Mutex, Notify};
 
-use super::attach::{self, Output, Server};
+use super::attach::{self, AttachServer, Output};
 use super::console::{self, ConsoleReader};
 use super::examiner::{Examiner, last_lines};
 use super::exit::{RunnerExit, unmet_need};
-use super::hypervisor::{self, StartError};
-use super::protocol::{self, Failure, JOB_SOCKET, Plan, Report};
+use super::hypervisor::{self, RunnerStartError};
+use super::protocol::{self, JOB_SOCKET, SandboxPlan, SandboxReport, TrialFailure};
 use super::{TrialName, directory, network};
 use crate::account::{AccountIds, KVM_GROUP};
 use crate::files::pinned::Pinned;
@@ -49,9 +49,9 @@ pub fn run(run_dir: &RunDir, name: &TrialName, dnsmasq: &Path) -> io::Result<()>
         let mut from_job = BufReader::new(from_job);
         let mut plan = String::new();
         from_job.read_line(&mut plan).await?;
-        let plan: Arc<Plan> = Arc::new(serde_json::from_str(&plan)?);
+        let plan: Arc<SandboxPlan> = Arc::new(serde_json::from_str(&plan)?);
 
-        let job = Job { reports: Mutex::new(to_job), shutdown_request: Notify::new() };
+        let job = JobConnection { reports: Mutex::new(to_job), shutdown_request: Notify::new() };
         let read_requests = async {
             while from_job.read_u8().await.is_ok() {
                 job.shutdown_request.notify_one();
@@ -60,7 +60,7 @@ pub fn run(run_dir: &RunDir, name: &TrialName, dnsmasq: &Path) -> io::Result<()>
         tokio::select! {
             () = read_requests => {}
             last = boot(&plan, &directory, dnsmasq, &job) => {
-                let aborted = |error| Report::Aborted(format!("cannot set up the copy: {}", error_chain(&error)));
+                let aborted = |error| SandboxReport::Aborted(format!("cannot set up the copy: {}", error_chain(&error)));
                 job.send(last.unwrap_or_else(aborted)).await;
             }
         }
@@ -73,20 +73,25 @@ pub fn run(run_dir: &RunDir, name: &TrialName, dnsmasq: &Path) -> io::Result<()>
 }
 
 /// The sandbox's connection to its job.
-pub(super) struct Job {
+pub(super) struct JobConnection {
     reports: Mutex<OwnedWriteHalf>,
     shutdown_request: Notify,
 }
 
-impl Job {
-    pub(super) async fn send(&self, report: Report) {
+impl JobConnection {
+    pub(super) async fn send(&self, report: SandboxReport) {
         // If the job has exited, the sandbox is about to notice.
         _ = self.reports.lock().await.write_all(&protocol::line(&report)).await;
     }
 }
 
 /// Boots the copy, and returns the report of its end.
-async fn boot(plan: &Arc<Plan>, directory: &Path, dnsmasq: &Path, job: &Job) -> io::Result<Report> {
+async fn boot(
+    plan: &Arc<SandboxPlan>,
+    directory: &Path,
+    dnsmasq: &Path,
+    job: &JobConnection,
+) -> io::Result<SandboxReport> {
     let runner = Runner::of(&plan.system.unit.runner);
     let owner = AccountIds::lookup(&plan.account, Some(KVM_GROUP)).map_err(io::Error::other)?;
     console::log(format!("blixard test copy: booting {}", plan.system.unit.runner).as_bytes());
@@ -112,8 +117,9 @@ async fn boot(plan: &Arc<Plan>, directory: &Path, dnsmasq: &Path, job: &Job) -> 
     let console = Arc::new(Output::new());
     let console_reader = std::sync::Mutex::new(ConsoleReader::new(Instant::now()));
     let keyboard = Mutex::new(child.stdin.take().expect("stdin is piped"));
-    let server = Server { addresses: access.addresses.clone(), login_port, console: Arc::clone(&console), keyboard };
-    job.send(Report::Started { has_network: !access.addresses.is_empty() }).await;
+    let server =
+        AttachServer { addresses: access.addresses.clone(), login_port, console: Arc::clone(&console), keyboard };
+    job.send(SandboxReport::Started { has_network: !access.addresses.is_empty() }).await;
 
     let examiner = Examiner { plan, access: &access, console: &console, console_reader: &console_reader, job };
     let observe = async {
@@ -134,12 +140,16 @@ fn create_key(path: &Path) -> io::Result<String> {
     Ok(key.public)
 }
 
-fn report_of_failed_start(error: &StartError) -> Report {
+fn report_of_failed_start(error: &RunnerStartError) -> SandboxReport {
     let cause = ErrorText::of(&**error).message;
     if hypervisor::is_unmet_need(error) {
-        return Report::Aborted(unmet_need(&cause));
+        return SandboxReport::Aborted(unmet_need(&cause));
     }
-    Report::Exited(Failure { reason: format!("it cannot start: {cause}"), detail: cause, ..Failure::default() })
+    SandboxReport::Exited(TrialFailure {
+        reason: format!("it cannot start: {cause}"),
+        detail: cause,
+        ..TrialFailure::default()
+    })
 }
 
 /// Records the runner's output until it exits.
@@ -178,7 +188,7 @@ async fn await_exit(
     })
 }
 
-async fn await_ssh(access: &GuestAccess, job: &Job) {
+async fn await_ssh(access: &GuestAccess, job: &JobConnection) {
     if access.addresses.is_empty() {
         return;
     }
@@ -186,11 +196,11 @@ async fn await_ssh(access: &GuestAccess, job: &Job) {
     while exec::connect(&access.addresses, port, FIRST_ATTEMPT_TIMEOUT).await.is_err() {
         tokio::time::sleep(SSH_POLL_INTERVAL).await;
     }
-    job.send(Report::Listening).await;
+    job.send(SandboxReport::Listening).await;
 }
 
 /// Shuts the guest down once the job requests that. A success is reported as the runner's exit.
-async fn serve_shutdown(plan: &Arc<Plan>, owner: AccountIds, pid: Pid, job: &Job) {
+async fn serve_shutdown(plan: &Arc<SandboxPlan>, owner: AccountIds, pid: Pid, job: &JobConnection) {
     job.shutdown_request.notified().await;
 
     let plan = Arc::clone(plan);
@@ -200,6 +210,6 @@ async fn serve_shutdown(plan: &Arc<Plan>, owner: AccountIds, pid: Pid, job: &Job
         ExitCause::NoShutdownRequest
     });
     if cause != ExitCause::Shutdown {
-        job.send(Report::NotShutDown(cause)).await;
+        job.send(SandboxReport::NotShutDown(cause)).await;
     }
 }

@@ -14,7 +14,7 @@ pub enum CheckResult {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum BootVerdict {
     Ready,
     Unready,
 }
@@ -36,7 +36,7 @@ impl Judge {
     }
 
     /// Records a check that has ended at `now`. Returns `None` if more checks are needed.
-    pub fn record(&mut self, result: CheckResult, now: Duration) -> Option<Verdict> {
+    pub fn record(&mut self, result: CheckResult, now: Duration) -> Option<BootVerdict> {
         if result != self.streak.0 {
             self.streak = (result, now);
         }
@@ -46,9 +46,9 @@ impl Judge {
             if !std::mem::replace(&mut self.has_passed, true) {
                 self.deadline = now + self.settle;
             }
-            return is_settled.then_some(Verdict::Ready);
+            return is_settled.then_some(BootVerdict::Ready);
         }
-        (now >= self.deadline || result == CheckResult::Broken && is_settled).then_some(Verdict::Unready)
+        (now >= self.deadline || result == CheckResult::Broken && is_settled).then_some(BootVerdict::Unready)
     }
 }
 
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     /// Returns the verdict on one check per second, which is passed (p), failed (f) or broken (b), and its time.
-    fn verdict(settle_seconds: u64, checks: &str) -> Option<(usize, Verdict)> {
+    fn verdict(settle_seconds: u64, checks: &str) -> Option<(usize, BootVerdict)> {
         let mut judge = Judge::new(Duration::from_secs(settle_seconds), Duration::from_secs(6));
         checks.chars().enumerate().find_map(|(second, check)| {
             let result = match check {
@@ -71,18 +71,21 @@ mod tests {
 
     #[test]
     fn a_copy_must_stay_ready() {
-        assert_eq!(verdict(3, "ffpppp"), Some((5, Verdict::Ready)));
-        assert_eq!(verdict(3, "ffppfffff"), Some((5, Verdict::Unready)), "it fails soon after its start");
-        assert_eq!(verdict(3, "pfpfpfpfpf"), Some((3, Verdict::Unready)), "it is in a crash loop");
-        assert_eq!(verdict(3, "bbpppp"), Some((5, Verdict::Ready)), "a restart has helped");
+        assert_eq!(verdict(3, "ffpppp"), Some((5, BootVerdict::Ready)));
+        assert_eq!(verdict(3, "ffppfffff"), Some((5, BootVerdict::Unready)), "it fails soon after its start");
+        assert_eq!(verdict(3, "pfpfpfpfpf"), Some((3, BootVerdict::Unready)), "it is in a crash loop");
+        assert_eq!(verdict(3, "bbpppp"), Some((5, BootVerdict::Ready)), "a restart has helped");
     }
 
     #[test]
     fn only_a_copy_that_has_not_booted_gets_its_whole_start_timeout() {
-        assert_eq!(verdict(3, "fffffff"), Some((6, Verdict::Unready)));
-        assert_eq!(verdict(3, "fbbbb"), Some((4, Verdict::Unready)));
-        assert_eq!(verdict(3, "bbfffpppp"), Some((8, Verdict::Ready)), "its service starts slowly after a restart");
-        assert_eq!(verdict(3, "fffffpfpppp"), Some((10, Verdict::Ready)));
-        assert_eq!([verdict(0, "fb"), verdict(0, "fp")], [Some((1, Verdict::Unready)), Some((1, Verdict::Ready))]);
+        assert_eq!(verdict(3, "fffffff"), Some((6, BootVerdict::Unready)));
+        assert_eq!(verdict(3, "fbbbb"), Some((4, BootVerdict::Unready)));
+        assert_eq!(verdict(3, "bbfffpppp"), Some((8, BootVerdict::Ready)), "its service starts slowly after a restart");
+        assert_eq!(verdict(3, "fffffpfpppp"), Some((10, BootVerdict::Ready)));
+        assert_eq!(
+            [verdict(0, "fb"), verdict(0, "fp")],
+            [Some((1, BootVerdict::Unready)), Some((1, BootVerdict::Ready))]
+        );
     }
 }

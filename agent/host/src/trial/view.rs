@@ -9,14 +9,14 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use blixard_model::types::InstanceId;
 use rustix::process::Pid;
 
-use super::disk_server::Export;
+use super::disk_server::DiskExport;
 use super::overlay::Overlay;
 use crate::backup::capture::open_images;
-use crate::backup::capture::qemu_snapshot::{BREAKS_SNAPSHOTS_SINCE, Priority, Snapshot};
+use crate::backup::capture::qemu_snapshot::{BREAKS_SNAPSHOTS_SINCE, OverlayPriority, QemuSnapshot};
 use crate::backup::catalog::Backup;
 use crate::backup::error::OperationError;
 use crate::backup::guest::{GuestControl, RunState};
-use crate::backup::targets::Store;
+use crate::backup::targets::BackupStore;
 use crate::fence::{is_suspended, processes_of};
 use crate::files::space::ensure_free;
 use crate::files::{FileIdentity, anonymous_file};
@@ -24,9 +24,9 @@ use crate::process::oldest;
 use crate::runner::Runner;
 use crate::runner::declared_volumes::{DeclaredVolume, find};
 use crate::volumes::VolumeDir;
-use crate::volumes::copy::{Disk, ImageFile};
+use crate::volumes::copy::{ImageFile, ReadableDisk};
 use crate::volumes::lock::PreemptibleLock;
-use crate::volumes::progress::{Progress, Step};
+use crate::volumes::progress::{VolumeProgress, VolumeStep};
 
 #[derive(Debug, thiserror::Error)]
 pub enum ViewError {
@@ -73,13 +73,13 @@ struct Original {
     hypervisor: Option<Pid>,
     images: Vec<(PathBuf, Option<FileIdentity>)>,
     /// Dropped before the lock, because the next holder of that may take a snapshot of its own.
-    snapshot: Option<Snapshot>,
+    snapshot: Option<QemuSnapshot>,
     lock: Option<PreemptibleLock>,
 }
 
 impl View {
     fn new(
-        bases: BTreeMap<String, Box<dyn Disk + Send>>,
+        bases: BTreeMap<String, Box<dyn ReadableDisk + Send>>,
         scratch: &Path,
         original: Option<Original>,
     ) -> Result<Self, OperationError> {
@@ -124,7 +124,7 @@ impl View {
             RunState::Stopped => {}
             RunState::Running { qmp_socket: Some(socket) } => {
                 let images = Vec::from_iter(images.clone());
-                let taken = Snapshot::take(&directory, &socket, &images, None, Priority::Guest);
+                let taken = QemuSnapshot::take(&directory, &socket, &images, None, OverlayPriority::Guest);
                 original.snapshot = Some(taken.map_err(OperationError::from)?);
             }
             RunState::Paused | RunState::Running { qmp_socket: None } => return Err(ViewError::NoMonitor),
@@ -136,7 +136,7 @@ impl View {
                 Some(snapshot) => snapshot.open(&image).map_err(OperationError::from)?,
                 None => None,
             };
-            let disk: Box<dyn Disk + Send> = match exported {
+            let disk: Box<dyn ReadableDisk + Send> = match exported {
                 Some(exported) => Box::new(exported),
                 None => Box::new(ImageFile::new(file).map_err(OperationError::reading(&image))?),
             };
@@ -151,11 +151,11 @@ impl View {
     /// # Errors
     /// The backup is damaged or cannot be read, or there is no room for it.
     pub fn of_backup(
-        store: &dyn Store,
+        store: &dyn BackupStore,
         backup: Backup<'_>,
         scratch: &Path,
         reserve_bytes: u64,
-        progress: &Progress,
+        progress: &VolumeProgress,
     ) -> Result<Self, OperationError> {
         if let Some(reason) = store.evident_damage(backup) {
             return Err(OperationError::Damaged { name: backup.name.to_owned(), reason });
@@ -170,7 +170,7 @@ impl View {
         }
         if !remote.is_empty() {
             ensure_free(scratch, store.space_needed(backup, scratch).saturating_add(reserve_bytes))?;
-            progress.begin(Step::Copying, remote.iter().map(|image| backup.metadata.images[*image]).sum());
+            progress.begin(VolumeStep::Copying, remote.iter().map(|image| backup.metadata.images[*image]).sum());
         }
         for image in remote {
             let file = anonymous_file(scratch).map_err(OperationError::writing(scratch))?;
@@ -221,13 +221,13 @@ impl View {
     }
 
     /// Returns the disks for `runner`, each grown as the launcher would grow it.
-    pub(super) fn exports(&self, runner: &Runner) -> Vec<Export> {
+    pub(super) fn exports(&self, runner: &Runner) -> Vec<DiskExport> {
         let declared = runner.declared_volumes().unwrap_or_default();
         let export = |(image, SizedDisk { bytes, disk }): (&String, &SizedDisk)| {
             let wanted =
                 find(&declared, image).filter(|volume| volume.is_growable()).and_then(DeclaredVolume::size_bytes);
             let bytes = wanted.unwrap_or_default().max(*bytes);
-            Export { image: image.clone(), bytes, disk: Arc::clone(disk), fault: Arc::clone(&self.fault) }
+            DiskExport { image: image.clone(), bytes, disk: Arc::clone(disk), fault: Arc::clone(&self.fault) }
         };
         self.disks.iter().map(export).collect()
     }

@@ -76,7 +76,7 @@ pub struct BackupHistory {
     /// The configured targets that had none of the earlier backups when they were last listed.
     pub vanished: BTreeSet<TargetKind>,
     pub latest: BTreeMap<TargetKind, LatestBackup>,
-    pub retention_failures: BTreeMap<TargetKind, Failure>,
+    pub retention_failures: BTreeMap<TargetKind, BackupFailure>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub boot_tests: BTreeMap<TargetKind, BootTest>,
 }
@@ -131,7 +131,7 @@ impl LatestBackup {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Failure {
+pub struct BackupFailure {
     pub message: String,
     pub hint: Option<String>,
 }
@@ -266,7 +266,7 @@ impl VolumeDir {
     }
 
     /// Returns why this host's last prune of its restic repository failed, if it did.
-    pub fn prune_failure(&self) -> Option<Failure> {
+    pub fn prune_failure(&self) -> Option<BackupFailure> {
         serde_json::from_slice(&std::fs::read(self.notes_path(PRUNE_FAILURE)).ok()?).ok()?
     }
 
@@ -274,7 +274,7 @@ impl VolumeDir {
     ///
     /// # Errors
     /// `Note`.
-    pub fn record_prune_failure(&self, failure: Option<&Failure>) -> Result<(), VolumesError> {
+    pub fn record_prune_failure(&self, failure: Option<&BackupFailure>) -> Result<(), VolumesError> {
         if self.prune_failure().as_ref() == failure {
             return Ok(());
         }

@@ -10,14 +10,14 @@ use rustix::io::Errno;
 
 use super::BLOCK;
 use super::checksum::{CHUNK_BYTES, Checksum, ImageHasher, is_zero};
-use super::progress::{Cancelled, Progress};
+use super::progress::{Cancelled, VolumeProgress};
 use crate::files::anonymous_file;
 
 /// The size of the smallest hole in a copy.
 const PAGE_BYTES: usize = 4096;
 
 #[derive(Debug, thiserror::Error)]
-pub enum CopyError {
+pub enum ImageCopyError {
     #[error("cannot read the source")]
     Read(#[source] io::Error),
     #[error("cannot write the copy")]
@@ -29,7 +29,7 @@ pub enum CopyError {
 }
 
 /// A disk that can be read at any offset.
-pub trait Disk {
+pub trait ReadableDisk {
     fn bytes(&self) -> u64;
 
     /// Fills `chunk` from offset `at`.
@@ -68,7 +68,7 @@ impl<'a> FileDisk<'a> {
     }
 }
 
-impl Disk for FileDisk<'_> {
+impl ReadableDisk for FileDisk<'_> {
     fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -104,7 +104,7 @@ impl ImageFile {
     }
 }
 
-impl Disk for ImageFile {
+impl ReadableDisk for ImageFile {
     fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -118,9 +118,9 @@ impl Disk for ImageFile {
 ///
 /// # Errors
 /// `Read`, `Write`, `Cancelled`.
-pub fn copy(disk: &mut dyn Disk, target: &File, progress: &Progress) -> Result<Checksum, CopyError> {
+pub fn copy(disk: &mut dyn ReadableDisk, target: &File, progress: &VolumeProgress) -> Result<Checksum, ImageCopyError> {
     let checksum = for_each_chunk(disk, progress, |at, chunk| write_sparse(target, at, chunk))?;
-    target.set_len(disk.bytes()).and_then(|()| target.sync_all()).map_err(CopyError::Write)?;
+    target.set_len(disk.bytes()).and_then(|()| target.sync_all()).map_err(ImageCopyError::Write)?;
     Ok(checksum)
 }
 
@@ -131,14 +131,14 @@ pub fn copy(disk: &mut dyn Disk, target: &File, progress: &Progress) -> Result<C
 pub fn copy_stream(
     stream: &mut dyn Read,
     target: Option<&File>,
-    progress: &Progress,
-) -> Result<(Checksum, u64), CopyError> {
+    progress: &VolumeProgress,
+) -> Result<(Checksum, u64), ImageCopyError> {
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
     let mut hasher = ImageHasher::default();
     let mut at = 0;
     loop {
         chunk.clear();
-        let length = stream.take(CHUNK_BYTES as u64).read_to_end(&mut chunk).map_err(CopyError::Read)? as u64;
+        let length = stream.take(CHUNK_BYTES as u64).read_to_end(&mut chunk).map_err(ImageCopyError::Read)? as u64;
         hasher.update(at, &chunk);
         target.map_or(Ok(()), |target| write_sparse(target, at, &chunk))?;
         at += length;
@@ -148,7 +148,7 @@ pub fn copy_stream(
         }
     }
     if let Some(target) = target {
-        target.set_len(at).and_then(|()| target.sync_all()).map_err(CopyError::Write)?;
+        target.set_len(at).and_then(|()| target.sync_all()).map_err(ImageCopyError::Write)?;
     }
     Ok((hasher.finish(at), at))
 }
@@ -157,7 +157,7 @@ pub fn copy_stream(
 ///
 /// # Errors
 /// `Read`, `Cancelled`.
-pub fn checksum(disk: &mut dyn Disk, progress: &Progress) -> Result<Checksum, CopyError> {
+pub fn checksum(disk: &mut dyn ReadableDisk, progress: &VolumeProgress) -> Result<Checksum, ImageCopyError> {
     for_each_chunk(disk, progress, |_, _| Ok(()))
 }
 
@@ -165,21 +165,21 @@ pub fn checksum(disk: &mut dyn Disk, progress: &Progress) -> Result<Checksum, Co
 ///
 /// # Errors
 /// `Read`, `Cancelled`.
-pub fn stored_checksum(file: &File, progress: &Progress) -> Result<Checksum, CopyError> {
+pub fn stored_checksum(file: &File, progress: &VolumeProgress) -> Result<Checksum, ImageCopyError> {
     // This is only advice. A file system without a backing disk ignores it.
     _ = fadvise(file, 0, None, Advice::DontNeed);
-    checksum(&mut FileDisk::whole(file).map_err(CopyError::Read)?, progress)
+    checksum(&mut FileDisk::whole(file).map_err(ImageCopyError::Read)?, progress)
 }
 
 /// Checks that a copy reads back with the `expected` checksum.
 ///
 /// # Errors
 /// `Differs`, `Cancelled`, or `Write` if the copy cannot be read.
-pub fn verify_copy(copy: &File, expected: &Checksum, progress: &Progress) -> Result<(), CopyError> {
+pub fn verify_copy(copy: &File, expected: &Checksum, progress: &VolumeProgress) -> Result<(), ImageCopyError> {
     match stored_checksum(copy, progress) {
         Ok(found) if found == *expected => Ok(()),
-        Ok(_) => Err(CopyError::Differs),
-        Err(CopyError::Read(error)) => Err(CopyError::Write(error)),
+        Ok(_) => Err(ImageCopyError::Differs),
+        Err(ImageCopyError::Read(error)) => Err(ImageCopyError::Write(error)),
         Err(error) => Err(error),
     }
 }
@@ -212,7 +212,7 @@ pub fn disable_copy_on_write(file: &File) {
 }
 
 /// Returns the size of the pages that a copy would write, which are those that are not all zeros.
-pub(crate) fn count_data(disk: &mut dyn Disk, progress: &Progress) -> Result<u64, CopyError> {
+pub(crate) fn count_data(disk: &mut dyn ReadableDisk, progress: &VolumeProgress) -> Result<u64, ImageCopyError> {
     let mut pages = 0;
     for_each_chunk(disk, progress, |_, chunk| {
         pages += chunk.chunks(PAGE_BYTES).filter(|page| !is_zero(page)).count();
@@ -223,10 +223,10 @@ pub(crate) fn count_data(disk: &mut dyn Disk, progress: &Progress) -> Result<u64
 
 /// Calls `each` with every chunk that may hold data.
 fn for_each_chunk(
-    disk: &mut dyn Disk,
-    progress: &Progress,
-    mut each: impl FnMut(u64, &[u8]) -> Result<(), CopyError>,
-) -> Result<Checksum, CopyError> {
+    disk: &mut dyn ReadableDisk,
+    progress: &VolumeProgress,
+    mut each: impl FnMut(u64, &[u8]) -> Result<(), ImageCopyError>,
+) -> Result<Checksum, ImageCopyError> {
     let bytes = disk.bytes();
     let mut buffer = vec![0; CHUNK_BYTES];
     let mut hasher = ImageHasher::default();
@@ -235,7 +235,7 @@ fn for_each_chunk(
         let data = disk.next_data(at);
         let start = if data >= bytes { bytes } else { at.max(data - data % CHUNK_BYTES as u64) };
         let chunk = &mut buffer[..usize::try_from(bytes - start).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES)];
-        disk.read(start, chunk).map_err(CopyError::Read)?;
+        disk.read(start, chunk).map_err(ImageCopyError::Read)?;
         hasher.update(start, chunk);
         each(start, chunk)?;
         let end = start + chunk.len() as u64;
@@ -246,13 +246,13 @@ fn for_each_chunk(
 }
 
 /// Writes the pages of `chunk` that are not all zeros.
-pub(crate) fn write_sparse(target: &File, at: u64, chunk: &[u8]) -> Result<(), CopyError> {
+pub(crate) fn write_sparse(target: &File, at: u64, chunk: &[u8]) -> Result<(), ImageCopyError> {
     let is_hole: Vec<bool> = chunk.chunks(PAGE_BYTES).map(is_zero).collect();
     let mut start = 0;
     for run in is_hole.chunk_by(PartialEq::eq) {
         let end = chunk.len().min(start + run.len() * PAGE_BYTES);
         if !run[0] {
-            target.write_all_at(&chunk[start..end], at + start as u64).map_err(CopyError::Write)?;
+            target.write_all_at(&chunk[start..end], at + start as u64).map_err(ImageCopyError::Write)?;
         }
         start = end;
     }
@@ -286,7 +286,7 @@ mod tests {
     fn a_range_is_copied_with_its_holes_and_a_changed_copy_is_detected() {
         let from = 4096;
         let bytes = 5 * MIB + 7;
-        let progress = Progress::default();
+        let progress = VolumeProgress::default();
         let file = file_with(from + bytes + 100, &[(from, b"begins"), (from + bytes - 4, b"ends")]);
         let image = tempfile::tempfile().unwrap();
         let checksum = copy(&mut FileDisk { file: &file, from, bytes }, &image, &progress).unwrap();
@@ -295,19 +295,20 @@ mod tests {
         assert!(image.metadata().unwrap().blocks() * BLOCK < MIB, "the copy is sparse");
         verify_copy(&image, &checksum, &progress).unwrap();
         image.write_all_at(b"x", bytes / 2).unwrap();
-        assert!(matches!(verify_copy(&image, &checksum, &progress), Err(CopyError::Differs)));
+        assert!(matches!(verify_copy(&image, &checksum, &progress), Err(ImageCopyError::Differs)));
     }
 
     #[test]
     fn a_source_that_ends_early_is_an_error_even_if_it_ends_in_a_hole() {
         let file = file_with(3 * MIB, &[(0, b"data")]);
-        let error = checksum(&mut FileDisk { file: &file, from: 0, bytes: 5 * MIB }, &Progress::default()).unwrap_err();
-        assert!(matches!(error, CopyError::Read(error) if error.kind() == io::ErrorKind::UnexpectedEof));
+        let error =
+            checksum(&mut FileDisk { file: &file, from: 0, bytes: 5 * MIB }, &VolumeProgress::default()).unwrap_err();
+        assert!(matches!(error, ImageCopyError::Read(error) if error.kind() == io::ErrorKind::UnexpectedEof));
     }
 
     #[test]
     fn the_checksum_covers_the_size_and_the_position_of_data() {
-        let of = |bytes, at| stored_checksum(&file_with(bytes, &[(at, b"data")]), &Progress::default()).unwrap();
+        let of = |bytes, at| stored_checksum(&file_with(bytes, &[(at, b"data")]), &VolumeProgress::default()).unwrap();
         assert_ne!(of(3 * MIB, 0), of(4 * MIB, 0));
         assert_ne!(of(3 * MIB, 0), of(3 * MIB, MIB));
         // Stored backups depend on this value.
@@ -327,7 +328,7 @@ mod tests {
             assert!(chunks < 10, "a hole was read");
             write_sparse(&image, at, chunk)
         };
-        for_each_chunk(&mut FileDisk::whole(&file).unwrap(), &Progress::default(), each).unwrap();
+        for_each_chunk(&mut FileDisk::whole(&file).unwrap(), &VolumeProgress::default(), each).unwrap();
         assert_eq!(chunks, 1);
     }
 
@@ -337,7 +338,7 @@ mod tests {
             fn a_stream_and_a_sparse_file_give_the_same_copy(bytes in 0..4 * MIB, offsets in prop::collection::vec(0..4 * MIB, 0..4)) {
                 let writes: Vec<_> = offsets.iter().map(|at| (*at, &b"some data"[..])).collect();
                 let file = file_with(bytes, &writes);
-    let progress = Progress::default();
+    let progress = VolumeProgress::default();
                 let [first, second] = [(); 2].map(|()| tempfile::tempfile().unwrap());
                 let checksum = copy(&mut FileDisk::whole(&file).unwrap(), &first, &progress).unwrap();
                 prop_assert_eq!(copy_stream(&mut &contents(&file)[..], Some(&second), &progress).unwrap(), (checksum, bytes));

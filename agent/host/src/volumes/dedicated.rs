@@ -29,7 +29,7 @@ use rustix::process::geteuid;
 
 use super::copy::{FileDisk, copy, disable_copy_on_write, reflink, verify_copy};
 use super::note::Notes;
-use super::progress::Progress;
+use super::progress::VolumeProgress;
 use super::staging::STAGED_PREFIX;
 use super::{VolumeDir, VolumesError};
 use crate::account::AccountIds;
@@ -232,7 +232,7 @@ pub(super) fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
         return target.sync_all();
     }
     disable_copy_on_write(&target);
-    let progress = Progress::default();
+    let progress = VolumeProgress::default();
     let checksum = copy(&mut FileDisk::whole(&source)?, &target, &progress).map_err(io::Error::other)?;
     verify_copy(&target, &checksum, &progress).map_err(io::Error::other)
 }

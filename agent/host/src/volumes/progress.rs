@@ -9,7 +9,7 @@ const MIN_RATE_SAMPLE: Duration = Duration::from_millis(500);
 
 /// A step of a volume operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Step {
+pub enum VolumeStep {
     #[default]
     Preparing,
     Copying,
@@ -24,7 +24,7 @@ pub enum Step {
     Running,
 }
 
-impl Step {
+impl VolumeStep {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Preparing => "preparing",
@@ -46,7 +46,7 @@ pub struct Cancelled;
 /// The progress of the current step.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ProgressReport {
-    pub step: Step,
+    pub step: VolumeStep,
     pub done_bytes: u64,
     /// 0 if the size is unknown, or the step moves no data.
     pub total_bytes: u64,
@@ -58,23 +58,23 @@ pub struct ProgressReport {
 }
 
 #[derive(Debug, Default)]
-pub struct Progress {
+pub struct VolumeProgress {
     current: Mutex<Current>,
     cancelled: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct Current {
-    step: Step,
+    step: VolumeStep,
     began: Option<Instant>,
     done_bytes: u64,
     total_bytes: u64,
     detail: String,
 }
 
-impl Progress {
+impl VolumeProgress {
     /// Starts a step of `total_bytes`, or of unknown size if that is 0.
-    pub fn begin(&self, step: Step, total_bytes: u64) {
+    pub fn begin(&self, step: VolumeStep, total_bytes: u64) {
         *self.current() = Current { step, began: Some(Instant::now()), total_bytes, ..Current::default() };
     }
 

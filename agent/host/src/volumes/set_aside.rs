@@ -20,7 +20,7 @@ use crate::files::FileIdentity;
 /// Why volumes were set aside.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Reason {
+pub enum SetAsideReason {
     Abandoned,
     Replaced,
     FormerStandby,
@@ -39,7 +39,7 @@ pub enum Reason {
     Unknown,
 }
 
-impl Reason {
+impl SetAsideReason {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Abandoned => "abandoned",
@@ -83,7 +83,7 @@ impl Reason {
 /// What the note of a set-aside directory says about it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SetAside {
-    pub reason: Reason,
+    pub reason: SetAsideReason,
     /// When a standby's copy was last current, or when a primary's volumes were set aside.
     pub at: Timestamp,
     /// Whether a power loss or a disk error may have cost the copy some of its last writes.
@@ -111,7 +111,7 @@ pub fn instance_of(name: &str) -> Option<InstanceId> {
 
 impl Note {
     /// Returns why a resync from the volumes of `primary` must not overwrite the copy that has this note.
-    pub fn reason_to_keep(&self, primary: &Self) -> Option<Reason> {
+    pub fn reason_to_keep(&self, primary: &Self) -> Option<SetAsideReason> {
         // A former primary has the later fork if the VM has failed over before that reached its standby.
         if self.fork != primary.fork
             && let Some(fork) = primary.fork.as_ref().or(self.fork.as_ref())
@@ -121,13 +121,13 @@ impl Note {
 
         let has_ids = !self.volumes.is_empty() && !primary.volumes.is_empty();
         if (primary.since, primary.checkpoint) < (self.since, self.checkpoint) {
-            Some(Reason::PrimaryOlder)
+            Some(SetAsideReason::PrimaryOlder)
         } else if !has_ids || !self.ids().is_disjoint(&primary.ids()) {
             None
         } else if primary.since == self.since {
-            Some(Reason::ImageReplaced)
+            Some(SetAsideReason::ImageReplaced)
         } else {
-            Some(Reason::Abandoned)
+            Some(SetAsideReason::Abandoned)
         }
     }
 }
@@ -139,7 +139,7 @@ impl VolumeDir {
     /// `SetAside`, `Note`.
     pub fn set_aside(&self, instance: &InstanceId, since: Generation) -> Result<(), VolumesError> {
         self.resume_switch(&instance.to_string())?;
-        self.set_aside_locked(&self.lock_notes()?, instance, since, Reason::Abandoned)
+        self.set_aside_locked(&self.lock_notes()?, instance, since, SetAsideReason::Abandoned)
     }
 
     /// Sets aside superseded volumes if they have a change that their successors lack. Returns whether they have.
@@ -148,8 +148,8 @@ impl VolumeDir {
     /// `SetAside`, `Note`.
     pub fn set_aside_if_damaged(&self, instance: &InstanceId, note: &Note) -> Result<bool, VolumesError> {
         let reason = match note.watch {
-            Watch { damage: Some(_), .. } => Reason::DamagedPrimary,
-            Watch { is_disputed: true, .. } => Reason::CopiesDiffered,
+            Watch { damage: Some(_), .. } => SetAsideReason::DamagedPrimary,
+            Watch { is_disputed: true, .. } => SetAsideReason::CopiesDiffered,
             _ => return Ok(false),
         };
         self.set_aside_locked(&self.lock_notes()?, instance, note.since, reason).map(|()| true)
@@ -160,7 +160,7 @@ impl VolumeDir {
         notes: &Notes<'_>,
         instance: &InstanceId,
         since: Generation,
-        reason: Reason,
+        reason: SetAsideReason,
     ) -> Result<(), VolumesError> {
         let name = instance.to_string();
         let path = self.path(&name);
@@ -183,7 +183,7 @@ impl VolumeDir {
     }
 
     /// Writes the note of a directory that has just been set aside. On a full disk, its reason stays unknown.
-    pub(super) fn record_reason(&self, notes: &Notes<'_>, name: &str, note: Note, reason: Reason) {
+    pub(super) fn record_reason(&self, notes: &Notes<'_>, name: &str, note: Note, reason: SetAsideReason) {
         let set_aside = SetAside { reason, at: Timestamp(wall_clock::now()), is_unclean: false };
         _ = notes.write(name, &Note { set_aside: Some(set_aside), watch: Watch::default(), ..note });
         self.notify_agent();
@@ -202,7 +202,7 @@ impl VolumeDir {
             // The rename is normally the last change of the directory.
             let at = Timestamp(u64::try_from(directory.ctime()).unwrap_or_default().saturating_mul(1000));
             let recorded = self.read_note(&name).and_then(|note| note.set_aside);
-            Some((name, recorded.unwrap_or(SetAside { reason: Reason::Unknown, at, is_unclean: false })))
+            Some((name, recorded.unwrap_or(SetAside { reason: SetAsideReason::Unknown, at, is_unclean: false })))
         };
         self.names().into_iter().filter(|name| instance_of(name).is_some()).filter_map(describe).collect()
     }
@@ -239,8 +239,9 @@ impl VolumeDir {
     pub fn replaced_images(&self, instance: &InstanceId, name: &str) -> Result<BTreeSet<String>, VolumesError> {
         let own = instance.to_string();
         let mut images = self.images(name)?.unwrap_or_default();
-        let kept =
-            self.read_note(name).filter(|note| note.set_aside.is_none_or(|found| found.reason == Reason::Replaced));
+        let kept = self
+            .read_note(name)
+            .filter(|note| note.set_aside.is_none_or(|found| found.reason == SetAsideReason::Replaced));
         let Some(kept) = kept else { return Ok(images) };
         let present = self.images(&own)?.unwrap_or_default();
         let current = self.read_note(&own).unwrap_or_default();
@@ -317,7 +318,8 @@ impl VolumeDir {
     /// `Note`.
     pub fn mark_conflicts(&self, instance: &InstanceId, primary: &Note) -> Result<(), VolumesError> {
         for (name, found) in self.set_aside_directories() {
-            let is_former = found.reason == Reason::FormerStandby && instance_of(&name).as_ref() == Some(instance);
+            let is_former =
+                found.reason == SetAsideReason::FormerStandby && instance_of(&name).as_ref() == Some(instance);
             let Some(note) = self.read_note(&name).filter(|note| is_former && note.since == primary.since) else {
                 continue;
             };
@@ -333,7 +335,7 @@ impl VolumeDir {
     pub fn reusable_copy(&self, instance: &InstanceId, primary: &Note) -> Option<Reusable> {
         let mut candidates: Vec<_> = self.set_aside_directories().into_iter().collect();
         candidates.retain(|(name, found)| {
-            found.reason == Reason::FormerStandby && instance_of(name).as_ref() == Some(instance)
+            found.reason == SetAsideReason::FormerStandby && instance_of(name).as_ref() == Some(instance)
         });
         candidates.sort_by_key(|(_, found)| found.at);
 

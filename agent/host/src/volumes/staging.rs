@@ -17,7 +17,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::dedicated::link_or_copy;
 use super::note::{Note, Notes};
-use super::set_aside::Reason;
+use super::set_aside::SetAsideReason;
 use super::watch::{Fork, Watch};
 use super::{VolumeDir, VolumesError, random_hex};
 use crate::account::AccountIds;
@@ -125,17 +125,17 @@ impl Staged {
     }
 
     /// Returns why a standby must keep its copy: the volumes that are about to be set aside here may lack its data.
-    fn fork_reason(&self, current: &Note, staged: &Note) -> Option<Reason> {
+    fn fork_reason(&self, current: &Note, staged: &Note) -> Option<SetAsideReason> {
         let directory = self.volumes.path(&self.instance.to_string());
         let is_missing = |image: &String| !fs::metadata(directory.join(image)).is_ok_and(|file| file.len() > 0);
         if let Some(damage) = current.watch.current_damage(&directory) {
             Some(damage.reason)
         } else if current.used_images().any(is_missing) {
-            Some(Reason::ImageMissing)
+            Some(SetAsideReason::ImageMissing)
         } else {
             let has_ids = !staged.volumes.is_empty() || !current.volumes.is_empty();
             let has_other_ids = has_ids && staged.ids().is_disjoint(&current.ids());
-            (has_other_ids || staged.since != current.since).then_some(Reason::PrimaryRestored)
+            (has_other_ids || staged.since != current.since).then_some(SetAsideReason::PrimaryRestored)
         }
     }
 
@@ -194,7 +194,7 @@ impl VolumeDir {
             None => self.exchange_directories(&notes, instance, aside_name)?,
         };
         if let Some(aside) = &aside {
-            self.record_reason(&notes, aside, previous_note, Reason::Replaced);
+            self.record_reason(&notes, aside, previous_note, SetAsideReason::Replaced);
         }
         Ok(Some(Replaced { previous: aside.map(|aside| self.path(&aside)) }))
     }

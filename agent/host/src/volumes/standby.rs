@@ -10,7 +10,7 @@ use blixard_model::types::{Generation, InstanceId};
 use blixard_sys::{durable, ignore_missing};
 
 use super::note::Note;
-use super::set_aside::Reason;
+use super::set_aside::SetAsideReason;
 use super::staging::Staged;
 use super::watch::Watch;
 use super::{VolumeDir, VolumesError};
@@ -117,7 +117,12 @@ impl VolumeDir {
         // A guest that has migrated here has its hypervisor running in the directory, which must therefore stay.
         let is_in_use = has_begun || names.iter().any(|image| fd_link::is_link(&self.path(&name).join(image)));
         if !is_in_use {
-            self.set_aside_locked(&notes, instance, self.read_note(&name).unwrap_or_default().since, Reason::Replaced)?;
+            self.set_aside_locked(
+                &notes,
+                instance,
+                self.read_note(&name).unwrap_or_default().since,
+                SetAsideReason::Replaced,
+            )?;
         }
 
         // The note comes first, so that a scan never finds the volumes without it.

@@ -10,8 +10,8 @@ use std::{fs, io};
 use blixard_model::types::{Generation, InstanceId};
 
 use super::note::Note;
-use super::set_aside::Reason;
-use super::watch::Event;
+use super::set_aside::SetAsideReason;
+use super::watch::WatchEvent;
 use super::{VolumeDir, VolumesError};
 use crate::runner::Runner;
 use crate::runner::declared_volumes::{DeclaredVolume, find};
@@ -37,7 +37,7 @@ impl VolumeDir {
 
         let mut note = self.read_note(&name);
         if let Some(earlier) = note.take_if(|note| note.predates(since)) {
-            self.set_aside_locked(&notes, instance, earlier.since, Reason::Abandoned)?;
+            self.set_aside_locked(&notes, instance, earlier.since, SetAsideReason::Abandoned)?;
         }
 
         let declared = runner.declared_volumes();
@@ -57,7 +57,7 @@ impl VolumeDir {
             if note.watch.current_damage(&directory).is_some() {
                 note.accept_truncations(&directory);
             }
-            note.record_event(&directory, Event::Start);
+            note.record_event(&directory, WatchEvent::Start);
             note.observe(&directory, images);
             note.forget_missing(images);
             if declared.is_some() {

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::note::Note;
 use super::orderly_stop::OrderlyStop;
-use super::set_aside::Reason;
+use super::set_aside::SetAsideReason;
 use super::{VolumeDir, VolumesError, random_hex};
 use crate::files::FileIdentity;
 use crate::files::pinned::Pinned;
@@ -27,11 +27,11 @@ const MAX_LOST_SECONDS: i64 = 120;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Fork {
     id: String,
-    pub reason: Reason,
+    pub reason: SetAsideReason,
 }
 
 impl Fork {
-    pub fn new(reason: Reason) -> Self {
+    pub fn new(reason: SetAsideReason) -> Self {
         Self { id: random_hex(16), reason }
     }
 }
@@ -59,14 +59,14 @@ pub struct Watch {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Damage {
     pub image: String,
-    pub reason: Reason,
+    pub reason: SetAsideReason,
 }
 
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let change = match self.reason {
-            Reason::ImageShortened => "shortened",
-            Reason::ImageReplaced => "replaced",
+            SetAsideReason::ImageShortened => "shortened",
+            SetAsideReason::ImageReplaced => "replaced",
             _ => "changed",
         };
         write!(f, "{} was {change}", word(&self.image))
@@ -90,10 +90,10 @@ struct Times {
 
 /// What happens to the watched volumes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Event {
+pub enum WatchEvent {
     /// The guest runs, and its writes are mirrored.
     Running,
-    /// No guest runs, and none starts without [`Event::Start`].
+    /// No guest runs, and none starts without [`WatchEvent::Start`].
     Stopped,
     /// A guest may run without either of these events.
     Unwatched,
@@ -116,14 +116,14 @@ impl Fingerprint {
     }
 
     /// Returns how the image has changed, unless a guest could have done that.
-    fn change(&self, now: &Self) -> Option<Reason> {
+    fn change(&self, now: &Self) -> Option<SetAsideReason> {
         let is_same_file = self.file == now.file;
         match self.times.zip(now.times) {
-            _ if is_same_file && now.bytes < self.bytes => Some(Reason::ImageShortened),
-            None => (!is_same_file).then_some(Reason::ImageReplaced),
+            _ if is_same_file && now.bytes < self.bytes => Some(SetAsideReason::ImageShortened),
+            None => (!is_same_file).then_some(SetAsideReason::ImageReplaced),
             Some((before, after)) => {
                 // A new link changes only the ctime. A rollback turns both back.
-                (after.modified != before.modified || !is_same_file).then_some(Reason::ImageEdited)
+                (after.modified != before.modified || !is_same_file).then_some(SetAsideReason::ImageEdited)
             }
         }
     }
@@ -160,7 +160,9 @@ fn find_damage(before: &BTreeMap<String, Fingerprint>, now: &BTreeMap<String, Fi
     let damage = |(image, known): (&String, &Fingerprint)| {
         Some(Damage { image: image.clone(), reason: known.change(now.get(image)?)? })
     };
-    let rank = |damage: &Damage| (damage.reason != Reason::ImageShortened, damage.reason != Reason::ImageReplaced);
+    let rank = |damage: &Damage| {
+        (damage.reason != SetAsideReason::ImageShortened, damage.reason != SetAsideReason::ImageReplaced)
+    };
     before.iter().filter_map(damage).min_by_key(rank)
 }
 
@@ -191,13 +193,13 @@ impl Watch {
     fn rollback_in(&self, now: &BTreeMap<String, Fingerprint>) -> Option<Damage> {
         let (modified, image) = last_modified(now)?;
         let is_older = modified.saturating_add(MAX_LOST_SECONDS) < self.written_at? && now.len() == self.images.len();
-        is_older.then(|| Damage { image: image.clone(), reason: Reason::ImageEdited })
+        is_older.then(|| Damage { image: image.clone(), reason: SetAsideReason::ImageEdited })
     }
 
     fn damage_in(&self, now: &BTreeMap<String, Fingerprint>) -> Option<Damage> {
         // A guest's write can regrow a shortened image. Without a guest, that is an edit, such as `cp` makes.
         let is_final = |damage: &Damage| {
-            damage.reason == Reason::ImageShortened
+            damage.reason == SetAsideReason::ImageShortened
                 && self.images.get(&damage.image).is_none_or(|known| known.times.is_none())
         };
         let damage = self
@@ -207,7 +209,7 @@ impl Watch {
             .or_else(|| find_damage(&self.images, now))
             .or_else(|| self.rollback_in(now))
             .or_else(|| self.damage.clone());
-        damage.filter(|damage| !self.has_forked || damage.reason != Reason::ImageEdited)
+        damage.filter(|damage| !self.has_forked || damage.reason != SetAsideReason::ImageEdited)
     }
 }
 
@@ -219,25 +221,25 @@ impl Note {
         self.images.difference(&self.temporary).filter(is_used)
     }
 
-    pub(super) fn record_event(&mut self, directory: &Path, event: Event) {
+    pub(super) fn record_event(&mut self, directory: &Path, event: WatchEvent) {
         let mut now = fingerprints(directory, self.used_images());
         let watch = &mut self.watch;
-        if matches!(event, Event::Running | Event::Unwatched | Event::LiveResync) {
+        if matches!(event, WatchEvent::Running | WatchEvent::Unwatched | WatchEvent::LiveResync) {
             forget_times(&mut watch.images);
             forget_times(&mut now);
             watch.has_forked = false;
         }
 
         watch.damage = watch.damage_in(&now);
-        watch.is_disputed &= !matches!(event, Event::LiveResync | Event::Resync);
+        watch.is_disputed &= !matches!(event, WatchEvent::LiveResync | WatchEvent::Resync);
 
         match (event, watch.damage.as_ref().map(|damage| damage.reason)) {
-            (Event::Running | Event::Stopped, None) => watch.images.append(&mut now),
-            (Event::Difference, _) => {
+            (WatchEvent::Running | WatchEvent::Stopped, None) => watch.images.append(&mut now),
+            (WatchEvent::Difference, _) => {
                 watch.is_disputed = true;
-                self.fork = Some(Fork::new(Reason::CopiesDiffered));
+                self.fork = Some(Fork::new(SetAsideReason::CopiesDiffered));
             }
-            (Event::Start, reason) => {
+            (WatchEvent::Start, reason) => {
                 if let Some(reason) = reason {
                     self.fork = Some(Fork::new(reason));
                 }
@@ -245,11 +247,12 @@ impl Note {
                 *watch = Watch { orderly_stop: watch.orderly_stop.take(), ..Watch::default() };
             }
             // A live resync does not copy a replaced image, because it reads the file that the guest still has open.
-            (Event::LiveResync | Event::Resync, Some(reason))
-                if event == Event::Resync || reason != Reason::ImageReplaced =>
+            (WatchEvent::LiveResync | WatchEvent::Resync, Some(reason))
+                if event == WatchEvent::Resync || reason != SetAsideReason::ImageReplaced =>
             {
                 self.fork = Some(Fork::new(reason));
-                *watch = Watch { images: now, damage: None, has_forked: event == Event::Resync, ..Watch::default() };
+                *watch =
+                    Watch { images: now, damage: None, has_forked: event == WatchEvent::Resync, ..Watch::default() };
             }
             _ => {}
         }
@@ -293,7 +296,7 @@ impl VolumeDir {
         &self,
         instance: &InstanceId,
         since: Generation,
-        event: Event,
+        event: WatchEvent,
     ) -> Result<Option<Damage>, VolumesError> {
         let name = instance.to_string();
         let directory = self.path(&name);
@@ -307,7 +310,7 @@ impl VolumeDir {
         }
 
         // The images are synced first, because a power loss could otherwise turn their recorded times back.
-        if event == Event::Stopped {
+        if event == WatchEvent::Stopped {
             for image in after.used_images() {
                 _ = sync_image(&directory.join(image));
             }

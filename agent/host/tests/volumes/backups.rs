@@ -6,8 +6,8 @@ use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::RunState;
 use blixard_host::backup::operation::Operation;
 use blixard_host::backup::snapshots::snapshot_for;
-use blixard_host::backup::targets::Store as _;
-use blixard_host::backup::verify::Selection;
+use blixard_host::backup::targets::BackupStore as _;
+use blixard_host::backup::verify::BackupSelection;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_model::types::StorePath;
 
@@ -155,7 +155,7 @@ fn the_damage_of_a_directory_that_is_gone_is_forgotten_unless_it_is_the_configur
     host.damage(&host.store());
     fs::remove_dir_all(host.target()).unwrap();
     let remains = [Some(TargetKind::Directory), None].map(|target| {
-        Operation { target, ..host.operation() }.verify(&host.store(), Selection::All).unwrap_err();
+        Operation { target, ..host.operation() }.verify(&host.store(), BackupSelection::All).unwrap_err();
         host.volumes.read_note("db-0").unwrap().backups.damaged.len()
     });
     assert_eq!(remains, [1, 0]);

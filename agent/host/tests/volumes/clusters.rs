@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use blixard_host::backup::operation::Operation;
-use blixard_host::backup::targets::Store;
+use blixard_host::backup::targets::BackupStore;
 use blixard_host::backup::targets::directory::DirectoryStore;
-use blixard_host::backup::verify::Selection;
+use blixard_host::backup::verify::BackupSelection;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_sys::error_chain;
 
@@ -29,7 +29,7 @@ struct Shared {
 }
 
 impl Shared {
-    fn store<'a>(&'a self, host: &'a Host) -> Box<dyn Store + 'a> {
+    fn store<'a>(&'a self, host: &'a Host) -> Box<dyn BackupStore + 'a> {
         match &self.repository {
             Some(repository) => Box::new(repository.store(host)),
             None => Box::new(DirectoryStore::backups(&self.directory, &host.instance)),
@@ -136,7 +136,7 @@ fn backups_that_have_vanished_are_noted_until_the_target_has_one_again() {
     host.back_up("monday", 2);
     assert!(!has_vanished());
     fs::remove_dir_all(host.target().join("db-0")).unwrap();
-    host.operation().verify(&host.store(), Selection::All).unwrap_err();
+    host.operation().verify(&host.store(), BackupSelection::All).unwrap_err();
     assert!(has_vanished());
     let made = host.back_up_to(&mut host.store(), 2).unwrap();
     assert!(has_vanished() && made.warnings[0].contains("vanished"), "{made:?}");

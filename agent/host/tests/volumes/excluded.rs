@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
-use blixard_host::backup::restore::Role;
-use blixard_host::backup::targets::Store as _;
+use blixard_host::backup::restore::RestoreRole;
+use blixard_host::backup::targets::BackupStore as _;
 use blixard_host::volumes::backup_history::{BackupSchedule, TargetKind};
 use blixard_model::types::Timestamp;
 
@@ -41,12 +41,12 @@ fn the_last_backup_of_an_excluded_volume_stays_and_a_restore_names_what_it_does_
     let operation = host.operation();
     let warning =
         |name: &str, role| operation.exclusion_warnings(operation.choose(&catalog, Some(name)).unwrap(), role).concat();
-    assert_eq!(warning(&partial, Role::Own), "");
-    assert!(warning(&partial, Role::Replacement).contains("keeps its own data"));
-    for role in [Role::Own, Role::Replacement] {
+    assert_eq!(warning(&partial, RestoreRole::Own), "");
+    assert!(warning(&partial, RestoreRole::Replacement).contains("keeps its own data"));
+    for role in [RestoreRole::Own, RestoreRole::Replacement] {
         assert!(warning(&full, role).contains("replaces it"));
     }
-    for role in [Role::Moved, Role::Copy] {
+    for role in [RestoreRole::Moved, RestoreRole::Copy] {
         assert!(warning(&partial, role).contains("without its data"));
         assert_eq!(warning(&full, role), "");
     }

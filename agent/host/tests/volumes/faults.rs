@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, thread};
 
-use blixard_host::backup::restore::Role;
-use blixard_host::backup::targets::Store;
-use blixard_host::import::{ImportError, ImportRequest, PreparedImport, Selection, prepare_import};
+use blixard_host::backup::restore::RestoreRole;
+use blixard_host::backup::targets::BackupStore;
+use blixard_host::import::{DiskSelection, ImportError, ImportRequest, PreparedImport, prepare_import};
 use blixard_host::volumes::backup_history::BackupSchedule;
 use blixard_model::types::Timestamp;
 
@@ -96,7 +96,7 @@ fn both(text: &str) -> BTreeMap<String, String> {
 }
 
 /// Returns the text of each entry of a store, oldest first, after checking that all are intact and consistent.
-fn stored(host: &Host, store: &dyn Store) -> Vec<String> {
+fn stored(host: &Host, store: &dyn BackupStore) -> Vec<String> {
     let text = |name: String| {
         let [data, logs] =
             ["data.img", "logs.img"].map(|image| text_of(&Path::new(&store.location_of(&name)).join(image)));
@@ -200,7 +200,7 @@ fn a_restore_within_a_dedicated_file_system_survives_a_fault_at_every_step() {
 #[test]
 fn a_replacement_with_new_ids_survives_a_fault_at_every_step() {
     inject_faults(
-        |host| host.restore_as(Role::Replacement, &host.operation().snapshots(), Some("tuesday")).is_ok(),
+        |host| host.restore_as(RestoreRole::Replacement, &host.operation().snapshots(), Some("tuesday")).is_ok(),
         |host| host.contents() == both("tuesday"),
     );
 }
@@ -214,7 +214,7 @@ fn set_aside_twice(host: &Host) {
 }
 
 fn restore_first_copy(host: &Host) -> bool {
-    let staged = host.operation().stage_set_aside("db-0.given-up-1", Role::Own, &Host::owner());
+    let staged = host.operation().stage_set_aside("db-0.given-up-1", RestoreRole::Own, &Host::owner());
     staged.is_ok() && host.volumes.replace_with_staged(&host.instance).is_ok()
 }
 
@@ -276,7 +276,7 @@ fn an_import_survives_a_fault_at_every_step() {
             let request = ImportRequest {
                 source: host.path("data.img"),
                 image: "new.img".to_owned(),
-                selection: Selection::FileSystem,
+                selection: DiskSelection::FileSystem,
                 replaces: false,
                 size_mib: None,
             };

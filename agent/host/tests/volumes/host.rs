@@ -13,14 +13,14 @@ use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl, RunState};
 use blixard_host::backup::operation::{Made, Operation};
-use blixard_host::backup::restore::Role;
-use blixard_host::backup::targets::Store;
+use blixard_host::backup::restore::RestoreRole;
+use blixard_host::backup::targets::BackupStore;
 use blixard_host::backup::targets::directory::DirectoryStore;
-use blixard_host::backup::verify::Selection;
+use blixard_host::backup::verify::BackupSelection;
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::TargetKind;
-use blixard_host::volumes::progress::Progress;
+use blixard_host::volumes::progress::VolumeProgress;
 use blixard_model::types::{ClusterId, InstanceId, NodeName, Timestamp};
 
 pub const DAY_MS: u64 = 86_400_000;
@@ -39,7 +39,7 @@ pub struct Host {
     pub configured: Cell<Option<TargetKind>>,
     pub is_target_damaged: Cell<bool>,
     pub excluded: Vec<String>,
-    pub progress: Progress,
+    pub progress: VolumeProgress,
     pub now: Cell<u64>,
     /// Exchanged with `state` while a backup holds the guest.
     pub other_state: RefCell<RunState>,
@@ -89,7 +89,7 @@ impl Host {
             configured: Cell::new(None),
             is_target_damaged: Cell::new(false),
             excluded: Vec::new(),
-            progress: Progress::default(),
+            progress: VolumeProgress::default(),
             now: Cell::new(20_000 * DAY_MS),
             other_state: RefCell::new(RunState::Paused),
             state: RefCell::new(RunState::Stopped),
@@ -169,7 +169,7 @@ impl Host {
     }
 
     /// Makes a backup, and then applies retention, whose failure is a warning.
-    pub fn back_up_to(&self, store: &mut dyn Store, keep: usize) -> Result<Made, OperationError> {
+    pub fn back_up_to(&self, store: &mut dyn BackupStore, keep: usize) -> Result<Made, OperationError> {
         let operation = self.operation();
         let catalog = operation.open_target(store, BackupOptions::default())?;
         let mut made = operation.back_up(store, &catalog)?;
@@ -185,11 +185,16 @@ impl Host {
     }
 
     /// Restores, and returns the warnings.
-    pub fn restore_from(&self, store: &dyn Store, name: Option<&str>) -> Result<Vec<String>, OperationError> {
-        self.restore_as(Role::Own, store, name)
+    pub fn restore_from(&self, store: &dyn BackupStore, name: Option<&str>) -> Result<Vec<String>, OperationError> {
+        self.restore_as(RestoreRole::Own, store, name)
     }
 
-    pub fn restore_as(&self, role: Role, store: &dyn Store, name: Option<&str>) -> Result<Vec<String>, OperationError> {
+    pub fn restore_as(
+        &self,
+        role: RestoreRole,
+        store: &dyn BackupStore,
+        name: Option<&str>,
+    ) -> Result<Vec<String>, OperationError> {
         let operation = self.operation();
         let catalog = store.catalog(&self.progress)?;
         let mut staged = operation.stage(store, operation.choose(&catalog, name)?, role, &Self::owner())?;
@@ -202,13 +207,18 @@ impl Host {
         self.restore_from(&self.store(), name)
     }
 
-    pub fn names(&self, store: &dyn Store) -> Vec<String> {
+    pub fn names(&self, store: &dyn BackupStore) -> Vec<String> {
         store.catalog(&self.progress).unwrap().entries().iter().map(|entry| entry.name.clone()).collect()
     }
 
     /// Verifies all of a store, and returns the damage.
-    pub fn damage(&self, store: &dyn Store) -> Vec<String> {
-        self.operation().verify(store, Selection::All).unwrap().into_iter().filter_map(|(_, damage)| damage).collect()
+    pub fn damage(&self, store: &dyn BackupStore) -> Vec<String> {
+        self.operation()
+            .verify(store, BackupSelection::All)
+            .unwrap()
+            .into_iter()
+            .filter_map(|(_, damage)| damage)
+            .collect()
     }
 
     /// Loses the volumes and all that the host knew about them.

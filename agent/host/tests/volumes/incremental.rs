@@ -9,9 +9,9 @@ use std::process::Command;
 use blixard_host::backup::capture::bitmaps::PIECE_BYTES;
 use blixard_host::backup::catalog::Incremental;
 use blixard_host::backup::guest::RunState;
-use blixard_host::backup::targets::Store as _;
+use blixard_host::backup::targets::BackupStore as _;
 use blixard_host::backup::targets::directory::DirectoryStore;
-use blixard_host::backup::verify::Selection;
+use blixard_host::backup::verify::BackupSelection;
 
 use crate::faults::{Fault, child_root, run_child};
 use crate::host::{DAY_MS, Host, new_host};
@@ -119,7 +119,7 @@ fn a_damaged_piece_is_reported_wherever_it_is_shared_and_the_next_backup_repairs
     corrupt(&host, &second);
     // The piece has only zeros there.
     File::options().write(true).open(first_piece(&host, &second)).unwrap().write_all_at(b"rot", 1 << 20).unwrap();
-    host.operation().verify(&store(&host), Selection::Named(&second)).unwrap();
+    host.operation().verify(&store(&host), BackupSelection::Named(&second)).unwrap();
     assert_eq!(known_damage(&host), [false, true, true]);
 
     back_up(&host, 0);
@@ -135,7 +135,7 @@ fn a_backup_finds_damage_and_repairs_only_what_the_volume_still_has() {
     host.write("data.img", "new");
     let (second, _) = back_up(&host, 0);
     corrupt(&host, &first);
-    host.operation().verify(&store(&host), Selection::Named(&first)).unwrap();
+    host.operation().verify(&store(&host), BackupSelection::Named(&first)).unwrap();
     corrupt(&host, &second);
 
     back_up(&host, 0);

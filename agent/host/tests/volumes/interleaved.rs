@@ -9,8 +9,8 @@ use std::time::Duration;
 use std::{env, fs, io, thread};
 
 use blixard_host::backup::error::OperationError;
-use blixard_host::backup::targets::Store as _;
-use blixard_host::backup::verify::Selection;
+use blixard_host::backup::targets::BackupStore as _;
+use blixard_host::backup::verify::BackupSelection;
 use blixard_host::files::fd_link;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
@@ -49,7 +49,7 @@ fn perform(root: &Path, name: &str, operation: &str, round: u64) -> Result<(), O
             host.back_up_to(&mut store, KEEP).map(drop)
         }
         "prune" => repository.client(&host).prune(&host.progress),
-        "verify" => host.operation().verify(&store, Selection::All).map(drop),
+        "verify" => host.operation().verify(&store, BackupSelection::All).map(drop),
         _ => host.restore_from(&store, None).map(drop),
     }
 }

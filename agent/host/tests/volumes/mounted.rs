@@ -9,7 +9,7 @@ use std::{env, thread};
 use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::RunState;
-use blixard_host::backup::restore::Role;
+use blixard_host::backup::restore::RestoreRole;
 use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::files::probe::{Condition, probe};
 use blixard_host::files::space::SpaceError;
@@ -259,7 +259,7 @@ fn as_root_volumes_in_a_mount_of_their_own_are_restored_set_aside_and_taken_back
     host.volumes.set_aside(&host.instance, Generation(0)).unwrap();
     assert_eq!(texts(), ["before the mount", "tuesday", "monday"]);
     for (copy, text) in [("db-0.given-up-2", "tuesday"), ("db-0.given-up-1", "before the mount")] {
-        let _staged = host.operation().stage_set_aside(copy, Role::Own, &Host::owner()).unwrap();
+        let _staged = host.operation().stage_set_aside(copy, RestoreRole::Own, &Host::owner()).unwrap();
         host.volumes.replace_with_staged(&host.instance).unwrap().unwrap();
         assert_eq!(text_of(&host.path("data.img")), text);
     }

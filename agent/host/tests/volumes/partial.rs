@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use blixard_host::backup::targets::Store;
+use blixard_host::backup::targets::BackupStore;
 use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::runner::declared_volumes::DeclaredVolume;
 use blixard_host::volumes::backup_history::TargetKind;
@@ -11,7 +11,7 @@ use crate::faults::{CALLS, Fault, child_root, run_child, steps};
 use crate::host::{DAY_MS, Host, new_host, volumes};
 
 /// Makes the next day's backup, and returns its name and the volumes that it lacks.
-pub fn back_up(host: &Host, store: &mut dyn Store, keep: usize) -> (String, Vec<String>) {
+pub fn back_up(host: &Host, store: &mut dyn BackupStore, keep: usize) -> (String, Vec<String>) {
     host.now.set(host.now.get() + DAY_MS);
     let entry = host.back_up_to(store, keep).unwrap().entry;
     (entry.name, entry.metadata.unwrap().lacking.into_keys().collect())
@@ -23,7 +23,7 @@ fn declare(host: &Host, images: &[&str]) {
 }
 
 /// Checks retention in a store that has no backups yet.
-pub fn assert_partial_backups_displace_none(host: &Host, store: &mut dyn Store) {
+pub fn assert_partial_backups_displace_none(host: &Host, store: &mut dyn BackupStore) {
     host.write("data.img", "monday");
     host.write("logs.img", "monday");
     let mut expected = vec![back_up(host, store, 0).0, back_up(host, store, 0).0, back_up(host, store, 0).0];

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use blixard_host::backup::catalog::BackupMetadata;
-use blixard_host::backup::targets::Store as _;
+use blixard_host::backup::targets::BackupStore as _;
 use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::confinement::Gap;
 use blixard_host::guest_monitor::guest_io::IoRecord;
@@ -15,11 +15,11 @@ use blixard_host::net::exchange;
 use blixard_host::run_dir::{self, InstalledVm, RunDir, RunRecord};
 use blixard_host::runner::Runner;
 use blixard_host::runner::data_directories::DataDirectory;
-use blixard_host::trial::{self, Plan, Report, Symptom, Test};
+use blixard_host::trial::{self, SandboxPlan, SandboxReport, Symptom, Test};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::{BackupSchedule, LatestBackup};
 use blixard_host::volumes::note::Note;
-use blixard_host::volumes::progress::Progress;
+use blixard_host::volumes::progress::VolumeProgress;
 use blixard_host::{migration, relay};
 use blixard_model::command::InstancePhase;
 use blixard_model::network;
@@ -100,14 +100,14 @@ fn a_released_snapshot_and_backup_pass_their_checksums_and_have_the_volumes_data
             DirectoryStore::snapshots(&volumes, &mail()),
             DirectoryStore::backups(&directory.path().join("backup"), &mail()),
         ] {
-            let catalog = store.catalog(&Progress::default()).unwrap();
+            let catalog = store.catalog(&VolumeProgress::default()).unwrap();
             let backup = catalog.choose(None, &BTreeSet::new(), None).unwrap();
             assert_round_trip::<BackupMetadata>(&Path::new(&store.location_of(backup.name)).join("backup.json"));
             assert_eq!(backup.metadata.volume_ids(), volumes.read_note("mail-0").unwrap().ids());
             assert_eq!(backup.metadata.checksums.len(), 2);
             for image in ["disk0.img", "disk1.img"] {
                 let restored = NamedTempFile::new().unwrap();
-                store.read(backup, image, Some(restored.as_file()), &Progress::default()).unwrap();
+                store.read(backup, image, Some(restored.as_file()), &VolumeProgress::default()).unwrap();
                 assert!(
                     fs::read(&restored).unwrap() == fs::read(volumes.path("mail-0").join(image)).unwrap(),
                     "{image}"
@@ -125,13 +125,13 @@ fn released_incremental_backups_pass_their_checksums_and_keep_their_metadata() {
     for release in releases_since(10) {
         let directory = unpack(&release.join("incremental.tar.gz"));
         let store = DirectoryStore::backups(&directory.path().join("incremental"), &mail());
-        let catalog = store.catalog(&Progress::default()).unwrap();
+        let catalog = store.catalog(&VolumeProgress::default()).unwrap();
         assert_eq!(catalog.backups().count(), 2);
         for (backup, expected) in catalog.backups().zip([&first, &second]) {
             let restored = NamedTempFile::new().unwrap();
-            store.read(backup, "disk0.img", Some(restored.as_file()), &Progress::default()).unwrap();
+            store.read(backup, "disk0.img", Some(restored.as_file()), &VolumeProgress::default()).unwrap();
             assert!(fs::read(&restored).unwrap() == *expected, "{}", backup.name);
-            store.read(backup, "disk1.img", None, &Progress::default()).unwrap();
+            store.read(backup, "disk1.img", None, &VolumeProgress::default()).unwrap();
 
             // This includes the image name for which older releases refuse the backup.
             let path = Path::new(&store.location_of(backup.name)).join("backup.json");
@@ -259,15 +259,15 @@ fn the_released_files_of_a_guest_from_a_disk_image_keep_their_paths_and_fields()
 #[test]
 fn the_released_messages_of_a_test_copy_keep_their_fields() {
     for messages in ["trial", "boot-test"].map(previous_release) {
-        assert_round_trip::<Plan>(&messages.join("plan.json"));
+        assert_round_trip::<SandboxPlan>(&messages.join("plan.json"));
         for line in fs::read_to_string(messages.join("reports.jsonl")).unwrap().lines() {
-            assert_keeps_fields::<Report>(&serde_json::from_str(line).unwrap(), "a recorded report");
+            assert_keeps_fields::<SandboxReport>(&serde_json::from_str(line).unwrap(), "a recorded report");
         }
     }
     let failure = json!({ "reason": "why", "units": ["db.service"], "log": ["a line"] });
     let unrecorded =
         json!(["Unchecked", { "Waiting": "why" }, { "Unready": failure }, { "Exited": failure }, { "Aborted": "why" }]);
-    assert_keeps_fields::<Vec<Report>>(&unrecorded, "the reports of a copy that does not become ready");
+    assert_keeps_fields::<Vec<SandboxReport>>(&unrecorded, "the reports of a copy that does not become ready");
 }
 
 /// The recorded boot test passes, and has nothing to excuse or migrate.
@@ -284,7 +284,7 @@ fn the_messages_of_a_rehearsal_of_level_11_keep_their_fields() {
     let failure = json!({ "reason": "why", "symptom": "Stuck", "detail": "a line", "units": [], "log": [] });
     let reports =
         json!([{ "ReadyDespite": ["acme.service"] }, { "NotShutDown": "kernel-panic" }, { "Exited": failure }]);
-    assert_keeps_fields::<Vec<Report>>(&reports, "the reports of a rehearsal");
+    assert_keeps_fields::<Vec<SandboxReport>>(&reports, "the reports of a rehearsal");
 
     let symptoms = json!([
         "NoStart",

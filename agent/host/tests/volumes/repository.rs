@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use blixard_host::backup::targets::restic::Repository;
-use blixard_host::backup::targets::restic::client::Client;
+use blixard_host::backup::targets::restic::client::ResticClient;
 use blixard_host::backup::targets::restic::settings::ResticSettings;
 
 use crate::host::Host;
@@ -42,8 +42,8 @@ impl TestRepository {
         Self { path, settings }
     }
 
-    pub fn client<'a>(&'a self, host: &'a Host) -> Client<'a> {
-        Client { settings: &self.settings, node: &host.node, cluster: host.cluster }
+    pub fn client<'a>(&'a self, host: &'a Host) -> ResticClient<'a> {
+        ResticClient { settings: &self.settings, node: &host.node, cluster: host.cluster }
     }
 
     pub fn store<'a>(&'a self, host: &'a Host) -> Repository<'a> {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use blixard_host::backup::error::OperationError;
-use blixard_host::backup::targets::Store as _;
+use blixard_host::backup::targets::BackupStore as _;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_sys::error_chain;
 use rustix::process::{Pid, Signal, kill_process};

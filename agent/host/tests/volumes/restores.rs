@@ -5,8 +5,8 @@ use std::os::unix::fs::{FileExt as _, symlink};
 
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::RunState;
-use blixard_host::backup::restore::Role;
-use blixard_host::backup::targets::Store as _;
+use blixard_host::backup::restore::RestoreRole;
+use blixard_host::backup::targets::BackupStore as _;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_model::runner_history::{ChoiceNumber, DataPlace, RunnerChoice};
 use blixard_model::types::{Generation, StorePath};
@@ -71,7 +71,7 @@ fn a_replacement_keeps_the_generation_and_sets_the_previous_volumes_aside() {
     let before = host.volumes.update_note("db-0", |note| note.since = Generation(7)).unwrap();
     let operation = host.operation();
     let backup = operation.choose(&catalog, None).unwrap();
-    let _staged = operation.stage(&store, backup, Role::Replacement, &Host::owner()).unwrap();
+    let _staged = operation.stage(&store, backup, RestoreRole::Replacement, &Host::owner()).unwrap();
     operation.replace_stopped(&RunDir::new(dir.path())).unwrap();
     assert_eq!(host.contents(), volumes(&[("data.img", "customers")]));
     assert_eq!(host.contents_of("db-0.given-up-1")["data.img"], "experiments");
@@ -89,13 +89,13 @@ fn a_copy_gets_new_ids_and_a_moved_volume_keeps_its_own() {
     let store = host.store();
     let original = host.volumes.read_note("db-0").unwrap().ids();
     let catalog = store.catalog(&host.progress).unwrap();
-    for (role, name) in [(Role::Copy, "copy"), (Role::Moved, "moved")] {
+    for (role, name) in [(RestoreRole::Copy, "copy"), (RestoreRole::Moved, "moved")] {
         let other = Host::new(&dir.path().join(name));
         let operation = other.operation();
         let _staged = operation.stage(&store, operation.choose(&catalog, None).unwrap(), role, &Host::owner()).unwrap();
         operation.replace_stopped(&RunDir::new(dir.path())).unwrap();
         assert_eq!(other.contents(), volumes(&[("data.img", "customers")]));
-        assert_eq!(other.volumes.update_note("db-0", |_| {}).unwrap().ids() == original, role == Role::Moved);
+        assert_eq!(other.volumes.update_note("db-0", |_| {}).unwrap().ids() == original, role == RestoreRole::Moved);
     }
 }
 
@@ -142,7 +142,7 @@ fn a_set_aside_copy_is_restored_under_the_current_names_and_then_released() {
     fs::rename(host.path("data.img"), host.path("postgres.img")).unwrap();
     let ids = host.volumes.update_note("db-0", |_| {}).unwrap().ids();
 
-    let staged = host.operation().stage_set_aside(ASIDE, Role::Own, &Host::owner()).unwrap();
+    let staged = host.operation().stage_set_aside(ASIDE, RestoreRole::Own, &Host::owner()).unwrap();
     assert_eq!(staged.warnings, [""; 0]);
     host.volumes.release_set_aside(&instance, ASIDE).unwrap();
     assert_eq!(host.contents_of(ASIDE), volumes(&[("data.img", "newer")]), "it is not in use yet");
@@ -173,7 +173,7 @@ fn the_runner_history_leaves_and_returns_with_a_set_aside_copy() {
     host.restore(None).unwrap();
     assert_eq!(start(1).unwrap().history().unwrap().earlier, []);
 
-    let _staged = host.operation().stage_set_aside("db-0.given-up-1", Role::Own, &Host::owner()).unwrap();
+    let _staged = host.operation().stage_set_aside("db-0.given-up-1", RestoreRole::Own, &Host::owner()).unwrap();
     host.volumes.replace_with_staged(&host.instance).unwrap();
     assert_eq!(start(3).unwrap().history().unwrap().earlier, [release(1), release(2)]);
     start(1).unwrap_err();
@@ -202,7 +202,7 @@ fn undoing_a_reseed_restores_another_volume_only_if_that_was_lost() {
                 }
             })
             .unwrap();
-        let _staged = host.operation().stage_set_aside("db-0.given-up-1", Role::Own, &Host::owner()).unwrap();
+        let _staged = host.operation().stage_set_aside("db-0.given-up-1", RestoreRole::Own, &Host::owner()).unwrap();
         host.volumes.replace_with_staged(&host.instance).unwrap();
         host.volumes.release_set_aside(&host.instance, "db-0.given-up-1").unwrap();
         assert_eq!(host.contents(), volumes(&[("data.img", "system"), ("photos.img", expected)]));
@@ -220,7 +220,7 @@ fn a_guest_never_writes_to_a_volume_that_another_set_aside_copy_preserves() {
     host.volumes.replace_with_staged(&host.instance).unwrap();
     drop(staged);
 
-    let _staged = host.operation().stage_set_aside("db-0.given-up-1", Role::Moved, &Host::owner()).unwrap();
+    let _staged = host.operation().stage_set_aside("db-0.given-up-1", RestoreRole::Moved, &Host::owner()).unwrap();
     host.volumes.replace_with_staged(&host.instance).unwrap();
     host.volumes.release_set_aside(&host.instance, "db-0.given-up-1").unwrap();
     assert_eq!(host.contents(), volumes(&[("data.img", "system"), ("photos.img", "earlier")]));
@@ -236,7 +236,7 @@ fn an_unrecorded_link_to_a_current_volume_is_not_among_the_images_to_restore() {
     host.back_up("system", 0);
     reseed(&host);
     host.volumes.update_note("db-0.given-up-1", |note| note.carried_over.clear()).unwrap();
-    let images = host.operation().images_to_restore("db-0.given-up-1", Role::Own).unwrap();
+    let images = host.operation().images_to_restore("db-0.given-up-1", RestoreRole::Own).unwrap();
     assert_eq!(Vec::from_iter(images), ["data.img"]);
 }
 

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 
-use blixard_host::backup::restore::Role;
+use blixard_host::backup::restore::RestoreRole;
 use blixard_host::run_dir::RunDir;
 use blixard_host::runner::declared_volumes::DeclaredVolume;
 use blixard_host::volumes::backup_history::BackupSchedule;
@@ -96,7 +96,7 @@ fn a_truncation_is_not_forgotten_by_a_snapshot_a_move_or_an_undone_restore() {
     assert_eq!(lacking(&other), ["data.img"]);
 
     host.restore(Some(&complete)).unwrap();
-    let _staged = host.operation().stage_set_aside("db-0.given-up-1", Role::Own, &Host::owner()).unwrap();
+    let _staged = host.operation().stage_set_aside("db-0.given-up-1", RestoreRole::Own, &Host::owner()).unwrap();
     host.operation().replace_stopped(&RunDir::new(host.root.join("run"))).unwrap().unwrap();
     assert_eq!(lacking(&host), ["data.img"]);
 }

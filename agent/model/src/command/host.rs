@@ -10,7 +10,7 @@ use crate::fence::SuspensionPolicy;
 use crate::firewall::FirewallReport;
 use crate::format;
 use crate::migration::HostCpu;
-use crate::network::Tunnel;
+use crate::network::TunnelRegistration;
 use crate::service::ServiceReport;
 use crate::types::{Address, Hash, Hypervisor, Labels, Level, Need, NodeName, NodeRole, Resources};
 
@@ -77,7 +77,7 @@ pub struct NodeInfo {
     pub suspension: SuspensionPolicy,
     /// `None` unless the host takes part in private networks.
     #[serde(default, with = "format::since_9")]
-    pub tunnel: Option<Box<Tunnel>>,
+    pub tunnel: Option<Box<TunnelRegistration>>,
     #[serde(default, with = "format::since_9")]
     pub services: Option<Box<ServiceReport>>,
     #[serde(default, with = "format::since_9")]

@@ -62,7 +62,7 @@ impl Command {
             Self::OfferManifestHash { .. } | Self::PutManifestPart { .. } => MANIFEST_PARTS_SINCE,
             Self::ListManifestParts { level, .. } => MANIFEST_PARTS_SINCE.max(*level),
             Self::ReportCopy { report: replication::CopyReport::Reopen, .. }
-            | Self::ReportMigration { report: migration::Report::ReceivedMirrored, .. } => {
+            | Self::ReportMigration { report: migration::MigrationReport::ReceivedMirrored, .. } => {
                 replication::CONTINUITY_SINCE
             }
             Self::DecideStandby { .. }

@@ -7,7 +7,7 @@ use crate::types::{ClientId, InstanceId, NodeName, VmName};
 
 /// Identifies a client's request, so that the state can deduplicate retries.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Request {
+pub struct RequestIdentity {
     pub client: ClientId,
     /// The client's sequence number for this request.
     pub sequence: u64,
@@ -23,7 +23,7 @@ pub struct Request {
     pub trace: Option<TraceParent>,
 }
 
-impl Request {
+impl RequestIdentity {
     /// Creates a request without an audit action or a trace.
     pub const fn new(client: ClientId, sequence: u64, answered: u64, until: u64) -> Self {
         Self { client, sequence, acknowledged: answered, until, action: None, trace: None }

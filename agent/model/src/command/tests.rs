@@ -1,7 +1,7 @@
 use super::*;
 
-fn entry() -> Entry {
-    Entry {
+fn entry() -> LogEntry {
+    LogEntry {
         at: Timestamp(1_700_000_000_000),
         decided_in: Some(Term(3)),
         request: None,
@@ -11,7 +11,7 @@ fn entry() -> Entry {
 
 #[test]
 fn an_entry_round_trips() {
-    assert_eq!(Entry::decode(&entry().encode()).unwrap(), entry());
+    assert_eq!(LogEntry::decode(&entry().encode()).unwrap(), entry());
 }
 
 #[test]
@@ -24,20 +24,20 @@ fn the_encoding_of_an_entry_is_stable() {
 fn an_entry_from_a_newer_agent_is_reported_as_newer() {
     let mut newer = entry().encode();
     newer[0] = u8::try_from(Level::NEWEST.0 + 1).unwrap();
-    assert!(Entry::decode(&newer).unwrap_err().to_string().contains("newer agent"));
-    let raise = Entry { command: Command::RaiseLevel { level: Level(u64::MAX) }, ..entry() };
+    assert!(LogEntry::decode(&newer).unwrap_err().to_string().contains("newer agent"));
+    let raise = LogEntry { command: Command::RaiseLevel { level: Level(u64::MAX) }, ..entry() };
     let marked_as_old = [&[1][..], &postcard::to_vec(&raise).unwrap()].concat();
-    assert!(matches!(Entry::decode(&marked_as_old), Err(Unreadable::Newer(Level(u64::MAX)))));
+    assert!(matches!(LogEntry::decode(&marked_as_old), Err(Unreadable::Newer(Level(u64::MAX)))));
     let mut longer = entry().encode();
     longer.push(0);
-    assert!(matches!(Entry::decode(&longer), Err(Unreadable::Damaged)));
-    assert!(matches!(Entry::decode(&[]), Err(Unreadable::Damaged)));
+    assert!(matches!(LogEntry::decode(&longer), Err(Unreadable::Damaged)));
+    assert!(matches!(LogEntry::decode(&[]), Err(Unreadable::Damaged)));
 }
 
 #[test]
 fn a_truncated_entry_is_rejected() {
     let bytes = entry().encode();
     for length in 0..bytes.len() {
-        assert!(Entry::decode(&bytes[..length]).is_err(), "{length} of {}", bytes.len());
+        assert!(LogEntry::decode(&bytes[..length]).is_err(), "{length} of {}", bytes.len());
     }
 }

@@ -138,14 +138,14 @@ pub enum Unable {
 /// The state that a fence reports.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FenceStatus {
-    pub stage: Stage,
+    pub stage: FenceStage,
     /// The only generation of each instance that may start.
     pub allowed: BTreeMap<InstanceId, Generation>,
 }
 
 /// The stage of the fence's state machine.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Stage {
+pub enum FenceStage {
     /// The fence is killing the processes in its slice.
     Clearing,
     /// Nothing runs, and the fence cannot be armed.
@@ -159,7 +159,7 @@ pub enum Stage {
     Suspended { epoch: NodeEpoch, terms: LeaseTerms, until: BootTime },
 }
 
-impl fmt::Display for Stage {
+impl fmt::Display for FenceStage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Clearing => f.write_str("killing remaining processes"),

@@ -49,12 +49,12 @@ impl Host {
     }
 
     fn clear(&mut self, ms: u64, nonce: Nonce) {
-        assert_eq!(self.tick(ms, true), Action::Wait, "the fence checks twice");
-        assert_eq!(self.tick(ms, true), Action::GenerateNonce);
+        assert_eq!(self.tick(ms, true), FenceAction::Wait, "the fence checks twice");
+        assert_eq!(self.tick(ms, true), FenceAction::GenerateNonce);
         self.fence.ready(Ok(nonce));
     }
 
-    fn tick(&mut self, ms: u64, is_empty: bool) -> Action {
+    fn tick(&mut self, ms: u64, is_empty: bool) -> FenceAction {
         self.fence.tick(at(ms), if is_empty { SliceState::Empty } else { SliceState::Running }).action
     }
 
@@ -87,13 +87,13 @@ impl Host {
         self.call(ms, &FenceRequest::Stop { instance: web(), generation: Generation(generation) })
     }
 
-    fn stage(&self) -> Stage {
+    fn stage(&self) -> FenceStage {
         self.fence.status().stage
     }
 
     fn deadline(&self) -> Option<BootTime> {
         match self.stage() {
-            Stage::Armed { deadline, .. } => deadline,
+            FenceStage::Armed { deadline, .. } => deadline,
             _ => None,
         }
     }
@@ -108,15 +108,15 @@ fn refused(refusal: FenceRefusal) -> FenceReply {
 #[test]
 fn the_fence_kills_until_it_has_seen_an_empty_slice_twice() {
     let mut host = Host { fence: Fence::default(), group: CgroupState::Empty };
-    assert_eq!(host.tick(0, false), Action::Kill);
-    assert_eq!(host.tick(10, false), Action::Kill);
-    assert_eq!(host.tick(20, true), Action::Wait);
-    assert_eq!(host.tick(30, false), Action::Kill, "something appeared after the first check");
-    assert_eq!(host.tick(40, true), Action::Wait);
-    assert_eq!(host.stage(), Stage::Clearing);
-    assert_eq!(host.tick(50, true), Action::GenerateNonce);
+    assert_eq!(host.tick(0, false), FenceAction::Kill);
+    assert_eq!(host.tick(10, false), FenceAction::Kill);
+    assert_eq!(host.tick(20, true), FenceAction::Wait);
+    assert_eq!(host.tick(30, false), FenceAction::Kill, "something appeared after the first check");
+    assert_eq!(host.tick(40, true), FenceAction::Wait);
+    assert_eq!(host.stage(), FenceStage::Clearing);
+    assert_eq!(host.tick(50, true), FenceAction::GenerateNonce);
     host.fence.ready(Ok(FIRST));
-    assert_eq!(host.stage(), Stage::Idle { nonce: FIRST });
+    assert_eq!(host.stage(), FenceStage::Idle { nonce: FIRST });
 }
 
 #[test]
@@ -132,11 +132,11 @@ fn only_the_latest_nonce_arms_the_fence_and_only_once() {
 #[test]
 fn a_delayed_arm_with_the_nonce_of_an_ended_epoch_is_refused() {
     let mut host = Host::leased();
-    assert_eq!(host.tick(5_000, true), Action::Wait);
-    assert_eq!(host.tick(5_010, true), Action::GenerateNonce);
+    assert_eq!(host.tick(5_000, true), FenceAction::Wait);
+    assert_eq!(host.tick(5_010, true), FenceAction::GenerateNonce);
     host.fence.ready(Ok(SECOND));
     assert_eq!(host.arm(5_020, FIRST, 2), refused(FenceRefusal::Nonce));
-    assert_eq!(host.stage(), Stage::Idle { nonce: SECOND });
+    assert_eq!(host.stage(), FenceStage::Idle { nonce: SECOND });
 }
 
 #[test]
@@ -154,14 +154,14 @@ fn allowed_instances_are_cleared_when_their_epoch_ends() {
 fn the_fence_cannot_be_armed_while_a_prerequisite_is_missing() {
     let mut host = Host { fence: Fence::default(), group: CgroupState::Empty };
     host.tick(0, true);
-    assert_eq!(host.tick(0, true), Action::GenerateNonce);
+    assert_eq!(host.tick(0, true), FenceAction::GenerateNonce);
     let unable = Unable::Watchdog { device: "/dev/watchdog".into(), reason: "it isn't there".into() };
     host.fence.ready(Err(unable.clone()));
     assert_eq!(host.arm(0, FIRST, 1), refused(unable.clone().into()));
     assert_eq!(host.start(0, 3), refused(unable.clone().into()));
-    assert_eq!(host.stage(), Stage::Unable(unable));
-    assert_eq!(host.tick(1_000, false), Action::Wait, "a nonce implies that nothing runs");
-    assert_eq!(host.tick(2_000, true), Action::GenerateNonce);
+    assert_eq!(host.stage(), FenceStage::Unable(unable));
+    assert_eq!(host.tick(1_000, false), FenceAction::Wait, "a nonce implies that nothing runs");
+    assert_eq!(host.tick(2_000, true), FenceAction::GenerateNonce);
     host.fence.ready(Ok(FIRST));
     assert_eq!(host.arm(2_000, FIRST, 1), FenceReply::Done);
 }
@@ -173,7 +173,7 @@ fn watchdogs_that_reject_the_terms_undo_the_arming() {
     let unable = Unable::Watchdog { device: "/dev/watchdog".into(), reason: "not in 2 s".into() };
     host.fence.ready(Err(unable.clone()));
     assert_eq!(host.renewed(0, 1, 0), refused(unable.clone().into()));
-    assert_eq!(host.stage(), Stage::Unable(unable));
+    assert_eq!(host.stage(), FenceStage::Unable(unable));
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn a_renewal_that_arrives_after_expiry_is_ignored() {
     let mut host = Host::leased();
     assert_eq!(host.renewed(4_999, 1, 2_000), FenceReply::Done);
     assert_eq!(host.renewed(7_000, 1, 6_500), refused(FenceRefusal::NotArmed));
-    assert_eq!(host.stage(), Stage::Clearing);
+    assert_eq!(host.stage(), FenceStage::Clearing);
     host.clear(8_000, SECOND);
     host.arm(8_000, SECOND, 2);
     assert_eq!(host.renewed(11_500, 2, 6_500), refused(FenceRefusal::Late), "the first one, too");
@@ -229,10 +229,10 @@ fn a_renewal_of_another_epoch_is_refused() {
 fn a_fence_that_is_never_renewed_must_be_armed_again() {
     let mut host = Host::idle();
     assert_eq!(host.arm(1_000, FIRST, 1), FenceReply::Done);
-    assert_eq!(host.tick(5_999, true), Action::Wait);
+    assert_eq!(host.tick(5_999, true), FenceAction::Wait);
     assert_eq!(host.fence.tick(at(5_900), SliceState::Empty).wake, at(6_000));
     assert_eq!(host.renewed(6_000, 1, 5_900), refused(FenceRefusal::NotArmed));
-    assert_eq!(host.stage(), Stage::Clearing);
+    assert_eq!(host.stage(), FenceStage::Clearing);
     host.clear(6_000, SECOND);
     assert_eq!(host.arm(6_000, SECOND, 2), FenceReply::Done);
 }
@@ -348,7 +348,7 @@ fn a_late_stop_of_an_older_generation_leaves_the_newer_one_alone() {
 fn a_stop_is_confirmed_without_a_lease_too() {
     let mut host = Host::placed();
     assert_eq!(host.stop(5_000, 3, CgroupState::Empty), FenceReply::Done);
-    assert_eq!(host.stage(), Stage::Clearing);
+    assert_eq!(host.stage(), FenceStage::Clearing);
 }
 
 // Rule 5: the deadline.
@@ -356,14 +356,14 @@ fn a_stop_is_confirmed_without_a_lease_too() {
 #[test]
 fn at_the_deadline_everything_is_refused_and_killed() {
     let mut host = Host::placed();
-    assert_eq!(host.tick(4_999, false), Action::Wait);
+    assert_eq!(host.tick(4_999, false), FenceAction::Wait);
     assert_eq!(
         host.fence.tick(at(4_900), SliceState::Running).wake,
         at(5_000),
         "the fence wakes at the deadline, not after"
     );
     assert_eq!(host.start(5_000, 3), refused(FenceRefusal::NotArmed), "before anything was killed");
-    assert_eq!(host.tick(5_000, false), Action::Kill);
+    assert_eq!(host.tick(5_000, false), FenceAction::Kill);
     assert_eq!(host.fence.tick(at(5_010), SliceState::Running).wake, at(5_020), "the fence polls again soon");
 }
 
@@ -371,7 +371,7 @@ fn at_the_deadline_everything_is_refused_and_killed() {
 fn a_host_that_was_suspended_past_the_deadline_starts_nothing_and_kills_first() {
     let mut host = Host::placed();
     let turn = host.fence.tick(at(60_000), SliceState::Running);
-    assert_eq!((turn.action, turn.pet), (Action::Kill, false), "the grace period is over");
+    assert_eq!((turn.action, turn.pet), (FenceAction::Kill, false), "the grace period is over");
     let mut host = Host::placed();
     assert_eq!(host.renewed(60_000, 1, 59_900), refused(FenceRefusal::NotArmed));
     assert_eq!(host.start(60_000, 3), refused(FenceRefusal::NotArmed));
@@ -392,7 +392,7 @@ fn the_host_is_reset_in_time_if_something_does_not_die() {
         let mut last_pet = None;
         while now < deadline.after(terms.kill()) {
             let turn = fence.tick(now, SliceState::Running);
-            assert_eq!(turn.action, Action::Kill);
+            assert_eq!(turn.action, FenceAction::Kill);
             last_pet = if turn.pet { Some(now) } else { last_pet };
             now = turn.wake;
         }
@@ -429,15 +429,15 @@ fn an_end_request_exits_the_fence_once_nothing_runs() {
     let mut host = Host::placed();
     assert_eq!(host.call(100, &FenceRequest::End), FenceReply::Done);
     assert_eq!(host.start(100, 3), refused(FenceRefusal::NotArmed));
-    assert_eq!(host.tick(100, false), Action::Kill);
+    assert_eq!(host.tick(100, false), FenceAction::Kill);
     assert_eq!(host.call(105, &FenceRequest::End), FenceReply::Done, "the request is idempotent");
-    assert_eq!(host.tick(110, true), Action::Wait);
-    assert_eq!(host.tick(120, true), Action::Exit);
+    assert_eq!(host.tick(110, true), FenceAction::Wait);
+    assert_eq!(host.tick(120, true), FenceAction::Exit);
     for mut host in [Host::idle(), Host { fence: Fence::default(), group: CgroupState::Empty }] {
         host.call(0, &FenceRequest::End);
         assert_eq!(host.arm(0, FIRST, 1), refused(FenceRefusal::Nonce));
-        assert_eq!(host.tick(0, true), Action::Wait);
-        assert_eq!(host.tick(0, true), Action::Exit);
+        assert_eq!(host.tick(0, true), FenceAction::Wait);
+        assert_eq!(host.tick(0, true), FenceAction::Exit);
     }
 }
 

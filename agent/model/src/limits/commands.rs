@@ -7,10 +7,10 @@ use super::{
 };
 use crate::author::Author;
 use crate::command::{
-    Command, Downtime, Entry, ManifestOrigin, NodeInfo, ShutdownStep, TaskReport, TaskSpec, VmReport,
+    Command, Downtime, LogEntry, ManifestOrigin, NodeInfo, ShutdownStep, TaskReport, TaskSpec, VmReport,
 };
 use crate::format;
-use crate::migration::Report;
+use crate::migration::MigrationReport;
 use crate::replication::CopyReport;
 use crate::types::{Labels, NodeId};
 
@@ -21,7 +21,7 @@ use crate::types::{Labels, NodeId};
 ///
 /// # Errors
 /// Returns the first excess.
-pub fn check_proposal(entry: &Entry, is_registered: impl FnOnce(NodeId, &Labels) -> bool) -> Result<(), Excess> {
+pub fn check_proposal(entry: &LogEntry, is_registered: impl FnOnce(NodeId, &Labels) -> bool) -> Result<(), Excess> {
     if let Some(action) = entry.request.as_ref().and_then(|request| request.action.as_ref()) {
         AUDIT_TEXT.check("the audited user", action.user.len())?;
         AUDIT_TEXT.check("the audited action", action.description.len())?;
@@ -61,7 +61,7 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         Command::ListManifestParts { parts, .. } => MANIFEST_PARTS.check("the manifest", parts.len()),
         Command::PutManifestPart { bytes, .. } => MANIFEST_PART.check("a part of the manifest", bytes.len()),
         Command::PutVm { name, spec, .. } => check_vm(name, spec),
-        Command::ReportMigration { report: Report::Failed(failure), .. } => {
+        Command::ReportMigration { report: MigrationReport::Failed(failure), .. } => {
             MESSAGE.check("the error of a migration", failure.message().map_or(0, str::len))
         }
         Command::Report { vms, tasks, .. } => check_report(vms, tasks),

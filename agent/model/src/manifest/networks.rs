@@ -13,7 +13,7 @@ use crate::types::{AddressRange, Need, NetworkName, Subnet};
 
 /// The address ranges of each LAN, keyed by bridge name: at most one IPv4 and one IPv6 range. The network of the
 /// hosts' own bridges is named `default`.
-pub type Networks = BTreeMap<String, Vec<AddressRange>>;
+pub type LanRanges = BTreeMap<String, Vec<AddressRange>>;
 pub type PrivateNetworks = BTreeMap<NetworkName, PrivateNetwork>;
 /// The LANs on which forged packets are dropped instead of reported, each with its gateways.
 pub type AntiSpoofing = BTreeMap<String, Vec<IpAddr>>;

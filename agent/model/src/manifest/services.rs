@@ -11,7 +11,7 @@ use super::{Difference, InvalidField, Manifest, Violation, VmSpec, changed};
 use crate::format;
 use crate::types::{Failover, InstanceId, Interval, VmName};
 
-pub type Services = BTreeMap<VmName, Service>;
+pub type DeclaredServices = BTreeMap<VmName, Service>;
 
 /// Drains and host shutdowns wait for it.
 pub const MAX_LEAVE_SECONDS: u16 = 300;
@@ -178,7 +178,7 @@ impl Service {
     }
 }
 
-pub fn differences<'a>(before: &'a Services, after: &'a Services) -> impl Iterator<Item = Difference> {
+pub fn differences<'a>(before: &'a DeclaredServices, after: &'a DeclaredServices) -> impl Iterator<Item = Difference> {
     before.keys().chain(after.keys()).collect::<BTreeSet<_>>().into_iter().filter_map(|vm| {
         let both = changed(before.get(vm).cloned(), after.get(vm).cloned())?;
         Some(Difference::Service(vm.clone(), Box::new(both)))

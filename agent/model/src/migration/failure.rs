@@ -8,7 +8,7 @@ use super::BlockedReason;
 
 /// Append new variants at the end: the position is part of the encoding.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Failure {
+pub enum MigrationFailure {
     Cancelled,
     /// The instance is stopping, or its host was lost.
     Stopped,
@@ -26,7 +26,7 @@ pub enum Failure {
     Error(String),
 }
 
-impl Failure {
+impl MigrationFailure {
     /// Returns whether another attempt would fail in the same way.
     pub const fn is_permanent(&self) -> bool {
         matches!(self, Self::NotConverged(_) | Self::Unsupported(_))
@@ -39,7 +39,7 @@ impl Failure {
 }
 
 /// A hint is on a line of its own.
-impl fmt::Display for Failure {
+impl fmt::Display for MigrationFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Cancelled => f.write_str("it was cancelled"),

@@ -5,22 +5,22 @@ use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
-use super::Report;
+use super::MigrationReport;
 use crate::manifest::MigrationPolicy;
 use crate::types::{Address, Attempt, InstanceId, NodeId};
 
-pub type Orders = BTreeMap<InstanceId, Order>;
+pub type MigrationOrders = BTreeMap<InstanceId, MigrationOrder>;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Order {
+pub struct MigrationOrder {
     pub attempt: Attempt,
     /// See [`Migration::copy`](super::Migration::copy).
     pub copy: Option<Attempt>,
-    pub step: Step,
+    pub step: MigrationStep,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Step {
+pub enum MigrationStep {
     Check,
     Send {
         to: NodeId,
@@ -30,7 +30,7 @@ pub enum Step {
     },
     /// Stop sending, and resume the guest if the migration has paused it.
     Release,
-    /// `is_ready` is whether the cluster has recorded [`Report::Ready`].
+    /// `is_ready` is whether the cluster has recorded [`MigrationReport::Ready`].
     Receive {
         from: NodeId,
         is_ready: bool,
@@ -41,17 +41,20 @@ pub enum Step {
     },
 }
 
-impl Order {
+impl MigrationOrder {
     /// Returns whether the cluster is waiting for this report.
-    pub fn awaits(&self, attempt: Attempt, report: &Report) -> bool {
+    pub fn awaits(&self, attempt: Attempt, report: &MigrationReport) -> bool {
         let is_awaited = matches!(
             (&self.step, report),
-            (Step::Check, Report::Checked(_))
-                | (Step::Receive { is_ready: false, .. }, Report::Ready)
-                | (Step::Receive { .. }, Report::Received | Report::ReceivedMirrored)
-                | (Step::Activate { .. }, Report::Activated { .. })
-                | (Step::Release, Report::Released)
-                | (Step::Check | Step::Send { .. } | Step::Receive { .. }, Report::Failed(_))
+            (MigrationStep::Check, MigrationReport::Checked(_))
+                | (MigrationStep::Receive { is_ready: false, .. }, MigrationReport::Ready)
+                | (MigrationStep::Receive { .. }, MigrationReport::Received | MigrationReport::ReceivedMirrored)
+                | (MigrationStep::Activate { .. }, MigrationReport::Activated { .. })
+                | (MigrationStep::Release, MigrationReport::Released)
+                | (
+                    MigrationStep::Check | MigrationStep::Send { .. } | MigrationStep::Receive { .. },
+                    MigrationReport::Failed(_)
+                )
         );
         is_awaited && attempt == self.attempt
     }

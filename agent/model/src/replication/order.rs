@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use super::{CopyMode, CopyState};
 use crate::types::{Address, Attempt, Generation, InstanceId, NodeId, Timestamp};
 
-pub type Orders = BTreeMap<InstanceId, Order>;
+pub type ReplicationOrders = BTreeMap<InstanceId, ReplicationOrder>;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Order {
+pub enum ReplicationOrder {
     /// Copy the volumes to the standby.
     Primary(PrimaryOrder),
     Standby(StandbyOrder),

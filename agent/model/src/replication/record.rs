@@ -10,7 +10,7 @@ use crate::types::{Attempt, Hash, NodeId, Timestamp};
 pub struct CopyRecord {
     /// The attempt that wrote or sealed the copy last.
     pub attempt: Attempt,
-    pub content: Content,
+    pub content: CopyContent,
     /// The boot in which the kernel may hold acknowledged writes that the disk lacks.
     pub unsynced_in: Option<Hash>,
     /// When the last complete copy was current. While the content is partial, an undo log can restore that copy.
@@ -21,7 +21,7 @@ pub struct CopyRecord {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Content {
+pub enum CopyContent {
     /// A mixture of old and new blocks.
     #[default]
     Partial,
@@ -60,13 +60,13 @@ impl CopyRecord {
 
     /// Records that an unknown subset of the unsynced writes is missing. The last write on disk is of `written_at`.
     pub fn lose_writes(&mut self, written_at: Timestamp) {
-        if self.content != Content::Partial
+        if self.content != CopyContent::Partial
             && let Some(complete_at) = self.complete_at.take()
         {
             // The date must change, because an operator may just have accepted the complete copy by its date.
             self.unclean_at = Some(written_at.max(Timestamp(complete_at.0.saturating_add(1))));
         }
-        self.content = Content::Partial;
+        self.content = CopyContent::Partial;
         self.unsynced_in = None;
     }
 
@@ -86,8 +86,8 @@ impl CopyRecord {
         let is_own = self.attempt == attempt;
         match order.copy {
             CopyState::Sealed | CopyState::Restoring => Err(Denial::Sealed),
-            _ if is_own && self.content == Content::Sealed => Err(Denial::Sealed),
-            _ if resumes && !(is_own && self.content == Content::Complete) => Err(Denial::Lost),
+            _ if is_own && self.content == CopyContent::Sealed => Err(Denial::Sealed),
+            _ if resumes && !(is_own && self.content == CopyContent::Complete) => Err(Denial::Lost),
             // A request that was delayed in the network must not reopen a copy that has become current.
             CopyState::InSync if !resumes => Err(Denial::Unexpected),
             _ => Ok(()),
@@ -97,13 +97,13 @@ impl CopyRecord {
     /// Begins a resync. Whatever complete copy there was has been synced.
     pub fn begin(&mut self, attempt: Attempt, boot: Hash) {
         self.attempt = attempt;
-        self.content = Content::Partial;
+        self.content = CopyContent::Partial;
         self.unsynced_in = Some(boot);
     }
 
     /// Ends a resync after a sync, or resumes. `unsynced_in` is this boot, unless every write will be synced.
     pub fn complete(&mut self, unsynced_in: Option<Hash>, now: Timestamp) {
-        self.content = Content::Complete;
+        self.content = CopyContent::Complete;
         self.unsynced_in = unsynced_in;
         self.complete_at = Some(now);
         self.unclean_at = None;
@@ -112,44 +112,44 @@ impl CopyRecord {
     /// Records that the connection, last used at `at`, has ended and the files are synced.
     pub fn close(&mut self, at: Timestamp) {
         self.unsynced_in = None;
-        if self.content == Content::Complete {
+        if self.content == CopyContent::Complete {
             self.complete_at = Some(at);
         }
     }
 
     pub fn seal(&mut self, attempt: Attempt) {
         self.attempt = attempt;
-        self.content = Content::Sealed;
+        self.content = CopyContent::Sealed;
         self.unsynced_in = None;
     }
 
     /// Makes a complete or sealed copy that of the `attempt` that continues it.
     pub fn reopen(&mut self, attempt: Attempt) {
         self.attempt = attempt;
-        self.content = Content::Complete;
+        self.content = CopyContent::Complete;
     }
 
     /// Returns whether the copy of `attempt` may be sealed for a live migration, whose source is on hold.
     pub fn may_seal(&self, order: &StandbyOrder, attempt: Attempt) -> bool {
-        (self.attempt, order.attempt, self.content) == (attempt, attempt, Content::Complete)
+        (self.attempt, order.attempt, self.content) == (attempt, attempt, CopyContent::Complete)
     }
 
     /// Returns whether this is the sealed copy of `attempt`.
     pub fn is_sealed(&self, attempt: Attempt) -> bool {
-        (self.attempt, self.content) == (attempt, Content::Sealed)
+        (self.attempt, self.content) == (attempt, CopyContent::Sealed)
     }
 
     /// Returns the next step under `order`, if there is one.
     pub fn step(&self, order: &StandbyOrder) -> Option<StandbyStep> {
         let report = |report| Some(StandbyStep::Report(report));
-        let is_complete = (self.attempt, self.content) == (order.attempt, Content::Complete);
+        let is_complete = (self.attempt, self.content) == (order.attempt, CopyContent::Complete);
         match order.copy {
             CopyState::OutOfSync | CopyState::Precopied if self.held_at() == order.complete_at => None,
             CopyState::OutOfSync | CopyState::Precopied => report(CopyReport::Holds(self.held_at())),
             CopyState::Sealed if self.is_sealed(order.attempt) => None,
             _ if self.is_sealed(order.attempt) => report(CopyReport::Sealed),
             CopyState::InSync if is_complete => order.is_stopped.then_some(StandbyStep::Seal),
-            CopyState::InSync if order.continues == Some(self.attempt) && self.content != Content::Partial => {
+            CopyState::InSync if order.continues == Some(self.attempt) && self.content != CopyContent::Partial => {
                 Some(StandbyStep::Reopen)
             }
             CopyState::Restoring if self.held_at() == order.complete_at => Some(StandbyStep::Seal),

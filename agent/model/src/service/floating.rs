@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::fence::Stage;
+use crate::fence::FenceStage;
 use crate::types::{Attempt, BootTime, Failover, LeaseTerms, NodeEpoch, NodeId};
 
 /// The kernel's timers get coarser with their length.
@@ -42,13 +42,13 @@ pub struct HolderLease {
 
 /// Append new variants at the end: the position is part of the encoding.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Decision {
+pub enum FloatingDecision {
     Assign(NodeId, Failover),
     Release(Attempt),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Lifetime {
+pub enum AddressLifetime {
     Forever,
     Seconds(u64),
 }
@@ -59,13 +59,13 @@ impl Holder {
     }
 
     /// Returns how long the host may have the address from `now` on, given any earlier stage of its fence.
-    pub fn lifetime(&self, fence: Option<&Stage>, now: BootTime) -> Option<Lifetime> {
+    pub fn lifetime(&self, fence: Option<&FenceStage>, now: BootTime) -> Option<AddressLifetime> {
         match (self.lease, fence) {
             _ if self.is_releasing => None,
-            (None, _) => Some(Lifetime::Forever),
-            (Some(lease), Some(Stage::Armed { epoch, deadline: Some(deadline), .. })) if *epoch == lease.epoch => {
+            (None, _) => Some(AddressLifetime::Forever),
+            (Some(lease), Some(FenceStage::Armed { epoch, deadline: Some(deadline), .. })) if *epoch == lease.epoch => {
                 let seconds = now.until(*deadline).as_secs().min(MAX_LIFETIME_SECONDS);
-                (seconds > 0).then_some(Lifetime::Seconds(seconds))
+                (seconds > 0).then_some(AddressLifetime::Seconds(seconds))
             }
             _ => None,
         }
@@ -73,9 +73,9 @@ impl Holder {
 
     /// Returns whether a host without the address may report the release. One that is not armed in the node's `current`
     /// epoch may be a clone of the holder's disk.
-    pub fn may_report_release(&self, fence: Option<&Stage>, current: NodeEpoch) -> bool {
+    pub fn may_report_release(&self, fence: Option<&FenceStage>, current: NodeEpoch) -> bool {
         self.is_releasing
-            && (self.lease.is_none() || matches!(fence, Some(Stage::Armed { epoch, .. }) if *epoch == current))
+            && (self.lease.is_none() || matches!(fence, Some(FenceStage::Armed { epoch, .. }) if *epoch == current))
     }
 }
 

@@ -92,24 +92,24 @@ text_newtype!(Address);
 /// One entry of `cluster.servers`, written `alpha@192.168.1.1:7420`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Server {
+pub struct ServerEntry {
     pub name: NodeName,
     pub address: Address,
 }
 
-impl FromStr for Server {
+impl FromStr for ServerEntry {
     type Err = InvalidValue;
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let (name, address) = text.split_once('@').ok_or_else(|| InvalidValue::Server { text: excerpt(text) })?;
         Ok(Self { name: name.parse()?, address: address.parse()? })
     }
 }
-impl fmt::Display for Server {
+impl fmt::Display for ServerEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&format!("{}@{}", self.name, self.address))
     }
 }
-text_newtype!(Server);
+text_newtype!(ServerEntry);
 
 #[cfg(test)]
 mod tests {

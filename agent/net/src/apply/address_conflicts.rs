@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, eth, recv, socket_with};
 
-use super::background::Job;
+use super::background::BackgroundStep;
 use super::garp;
 use super::steps::Steps;
 
@@ -25,7 +25,7 @@ const ARP_REPLY_HEADER: [u8; 10] = [0x08, 0x06, 0, 1, 0x08, 0x00, 6, 4, 0, 2];
 
 pub struct AddressConflicts;
 
-impl Job for AddressConflicts {
+impl BackgroundStep for AddressConflicts {
     const NAME: &str = "arp-probes";
     /// The link of each address.
     type Input = BTreeMap<Ipv4Addr, String>;

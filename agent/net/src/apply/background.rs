@@ -14,7 +14,7 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 const NOT_POISONED: &str = "no job runs under the lock";
 
 /// A step that runs after each change of its input, and otherwise at intervals.
-pub trait Job: Send + 'static {
+pub trait BackgroundStep: Send + 'static {
     const NAME: &str;
     type Input: PartialEq + Send + Sync;
     type Output: Clone + PartialEq + Default + Send;
@@ -33,21 +33,21 @@ pub trait Job: Send + 'static {
 }
 
 /// The handle of a job, whose thread ends with the process. No method waits for the job.
-pub struct Background<J: Job>(Arc<Shared<J>>);
+pub struct Background<J: BackgroundStep>(Arc<Shared<J>>);
 
-struct Shared<J: Job> {
+struct Shared<J: BackgroundStep> {
     state: Mutex<State<J>>,
     input_changed: Condvar,
 }
 
-struct State<J: Job> {
+struct State<J: BackgroundStep> {
     input: Option<Arc<J::Input>>,
     has_new_input: bool,
     output: J::Output,
     running_since: Option<Instant>,
 }
 
-impl<J: Job> Background<J> {
+impl<J: BackgroundStep> Background<J> {
     /// Starts the thread, which waits for its first input. It signals `eventfd` whenever its output changes.
     pub fn spawn(job: J, eventfd: &OwnedFd) -> io::Result<Self> {
         let state = State { input: None, has_new_input: false, output: job.initial_output(), running_since: None };
@@ -79,7 +79,7 @@ impl<J: Job> Background<J> {
     }
 }
 
-impl<J: Job> Shared<J> {
+impl<J: BackgroundStep> Shared<J> {
     fn lock(&self) -> MutexGuard<'_, State<J>> {
         self.state.lock().expect(NOT_POISONED)
     }
@@ -122,7 +122,7 @@ mod tests {
         release: Receiver<()>,
     }
 
-    impl Job for Blocked {
+    impl BackgroundStep for Blocked {
         const NAME: &str = "blocked";
         type Input = u8;
         type Output = u8;

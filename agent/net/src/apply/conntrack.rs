@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use blixard_host::net::exchange::POLL_INTERVAL;
 use blixard_model::manifest::Protocol;
 
-use super::background::Job;
+use super::background::BackgroundStep;
 use super::run;
 use super::steps::Steps;
 use crate::plan::private::dns::PORT as DNS_PORT;
@@ -16,7 +16,7 @@ use crate::plan::services::stale_flows::{Flows, Translations};
 
 /// Any change of these may leave stale flows.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct Rules {
+pub struct FlowRules {
     pub translations: Translations,
     /// The gateways of private networks, which redirect DNS.
     pub gateways: BTreeSet<Ipv4Addr>,
@@ -28,19 +28,19 @@ pub struct Rules {
 #[derive(Default)]
 pub struct Conntrack {
     /// The rules of the last removal.
-    applied: Rules,
+    applied: FlowRules,
     /// When the time for the open requests of each leaving replica ends.
     deadlines: BTreeMap<Ipv4Addr, Instant>,
     next_deadline: Option<Instant>,
 }
 
-impl Job for Conntrack {
+impl BackgroundStep for Conntrack {
     const NAME: &str = "conntrack";
-    type Input = Rules;
+    type Input = FlowRules;
     /// The error.
     type Output = Option<String>;
 
-    fn run(&mut self, rules: &Rules, steps: &mut Steps) -> Option<String> {
+    fn run(&mut self, rules: &FlowRules, steps: &mut Steps) -> Option<String> {
         let mut rules = rules.clone();
         self.expire(&mut rules.translations.leaving, Instant::now());
         if rules == self.applied {
@@ -65,7 +65,7 @@ impl Conntrack {
     }
 }
 
-fn remove_stale(rules: &Rules, earlier: &Translations) -> io::Result<()> {
+fn remove_stale(rules: &FlowRules, earlier: &Translations) -> io::Result<()> {
     if earlier.frontends.is_empty() && rules.translations.frontends.is_empty() && rules.gateways.is_empty() {
         return Ok(());
     }

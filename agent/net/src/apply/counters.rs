@@ -10,12 +10,12 @@ use blixard_host::net::link;
 use blixard_model::types::VmName;
 use serde_json::Value;
 
-use super::background::Job;
+use super::background::BackgroundStep;
 use super::nft;
 use super::steps::Steps;
-use crate::plan::antispoof::attempts::{Record, set_name};
+use crate::plan::antispoof::attempts::{SpoofingRecord, set_name};
 use crate::plan::firewall::taps::OVERFLOW_PREFIX;
-use crate::plan::ruleset::Table;
+use crate::plan::ruleset::NftTable;
 use crate::plan::services::COUNTER_PREFIX;
 
 /// A client sends this many SYNs within three seconds. Fewer may be ordinary losses.
@@ -30,22 +30,22 @@ pub struct Readings {
     /// By the name of a firewall's counter.
     pub packets: BTreeMap<String, u64>,
     pub overflowing: BTreeSet<VmName>,
-    pub forgeries: Vec<Record>,
+    pub forgeries: Vec<SpoofingRecord>,
     /// The replicas that had attempts but no response at the last two readings. At one, those may have been in flight.
     pub unresponsive: BTreeSet<SocketAddrV4>,
 }
 
 #[derive(Default)]
-pub struct Counters {
+pub struct NftCounters {
     last: Readings,
     pending: BTreeSet<SocketAddrV4>,
     overflowed_at: BTreeMap<VmName, Instant>,
 }
 
-impl Job for Counters {
+impl BackgroundStep for NftCounters {
     const NAME: &str = "counters";
     /// The tables that exist.
-    type Input = BTreeSet<Table>;
+    type Input = BTreeSet<NftTable>;
     type Output = Readings;
 
     fn run(&mut self, tables: &Self::Input, steps: &mut Steps) -> Readings {
@@ -60,13 +60,13 @@ impl Job for Counters {
     }
 }
 
-impl Counters {
-    fn read_counters(&mut self, tables: &BTreeSet<Table>) -> io::Result<()> {
-        let has_counters = tables.contains(&Table::TranslatedServices) || tables.contains(&Table::TapFirewalls);
+impl NftCounters {
+    fn read_counters(&mut self, tables: &BTreeSet<NftTable>) -> io::Result<()> {
+        let has_counters = tables.contains(&NftTable::TranslatedServices) || tables.contains(&NftTable::TapFirewalls);
         let counters = if has_counters { nft::objects("counter", "--terse list counters")? } else { Vec::new() };
-        self.last.connections = by_vm(&sums(&counters, Table::TranslatedServices), COUNTER_PREFIX);
+        self.last.connections = by_vm(&sums(&counters, NftTable::TranslatedServices), COUNTER_PREFIX);
         let before = by_vm(&self.last.packets, OVERFLOW_PREFIX);
-        self.last.packets = sums(&counters, Table::TapFirewalls);
+        self.last.packets = sums(&counters, NftTable::TapFirewalls);
         for (vm, packets) in by_vm(&self.last.packets, OVERFLOW_PREFIX) {
             if before.get(&vm).is_some_and(|before| packets > *before) {
                 self.overflowed_at.insert(vm, Instant::now());
@@ -77,7 +77,7 @@ impl Counters {
 }
 
 /// Returns the packets of each counter, in `table` and in the table of the same name in another family.
-fn sums(counters: &[Value], table: Table) -> BTreeMap<String, u64> {
+fn sums(counters: &[Value], table: NftTable) -> BTreeMap<String, u64> {
     let mut sums = BTreeMap::new();
     for counter in counters.iter().filter(|counter| counter["table"] == table.name()) {
         if let Some((name, packets)) = counter["name"].as_str().zip(counter["packets"].as_u64()) {
@@ -91,18 +91,18 @@ fn by_vm(sums: &BTreeMap<String, u64>, prefix: &str) -> BTreeMap<VmName, u64> {
     sums.iter().filter_map(|(name, packets)| Some((name.strip_prefix(prefix)?.parse().ok()?, *packets))).collect()
 }
 
-fn pending(tables: &BTreeSet<Table>) -> io::Result<BTreeSet<SocketAddrV4>> {
-    let pending = elements(tables, Table::Responses)?.into_iter().filter_map(|(_, element)| {
+fn pending(tables: &BTreeSet<NftTable>) -> io::Result<BTreeSet<SocketAddrV4>> {
+    let pending = elements(tables, NftTable::Responses)?.into_iter().filter_map(|(_, element)| {
         let (ip, port) = serde_json::from_value(element["val"]["concat"].clone()).ok()?;
         (element["counter"]["packets"].as_u64()? >= MIN_ATTEMPTS).then_some(SocketAddrV4::new(ip, port))
     });
     Ok(pending.collect())
 }
 
-fn forgeries(tables: &BTreeSet<Table>) -> io::Result<Vec<Record>> {
-    let records = elements(tables, Table::AntiSpoofing)?.into_iter().filter_map(|(set, element)| {
+fn forgeries(tables: &BTreeSet<NftTable>) -> io::Result<Vec<SpoofingRecord>> {
+    let records = elements(tables, NftTable::AntiSpoofing)?.into_iter().filter_map(|(set, element)| {
         let key = &element["val"]["concat"];
-        Some(Record {
+        Some(SpoofingRecord {
             forgery: Forgery::ALL.into_iter().find(|forgery| set.starts_with(set_name(*forgery)))?,
             // nftables shows the index of an existing link as its name.
             tap_index: link::index(key[0].as_str()?)?,
@@ -115,7 +115,7 @@ fn forgeries(tables: &BTreeSet<Table>) -> io::Result<Vec<Record>> {
 /// Returns the elements of a table's dynamic sets, each with the name of its set.
 ///
 /// `nft list sets` would read those of all other tables too, which takes seconds with many flows.
-fn elements(present: &BTreeSet<Table>, table: Table) -> io::Result<Vec<(String, Value)>> {
+fn elements(present: &BTreeSet<NftTable>, table: NftTable) -> io::Result<Vec<(String, Value)>> {
     let mut elements = Vec::new();
     if present.contains(&table) {
         for set in nft::objects("set", &format!("list table {table}"))? {

@@ -11,7 +11,7 @@ use blixard_host::net::exchange::POLL_INTERVAL;
 use blixard_host::run_dir::RunDir;
 use blixard_sys::atomic_file::{self, Readers};
 
-use super::background::Job;
+use super::background::BackgroundStep;
 use super::steps::Steps;
 use super::{Applied, run};
 use crate::plan::private::dns::{DnsFailure, DnsPlan, PORT};
@@ -35,7 +35,7 @@ pub struct Dnsmasq {
     lost_probes: u32,
 }
 
-impl Job for Dnsmasq {
+impl BackgroundStep for Dnsmasq {
     const NAME: &str = "dnsmasq";
     type Input = DnsPlan;
     type Output = Option<DnsFailure>;

@@ -20,9 +20,9 @@ use blixard_host::fence::{FenceClientError, send_request};
 use blixard_host::net::link;
 use blixard_host::net::link::FLOATING_LABEL as LABEL;
 use blixard_host::run_dir::RunDir;
-use blixard_model::fence::{FenceReply, FenceRequest, Stage};
+use blixard_model::fence::{FenceReply, FenceRequest, FenceStage};
 use blixard_model::service::ServiceReport;
-use blixard_model::service::floating::{Holder, Lifetime, RENEWAL_TIMEOUT_SECONDS};
+use blixard_model::service::floating::{AddressLifetime, Holder, RENEWAL_TIMEOUT_SECONDS};
 use blixard_model::types::NodeEpoch;
 use blixard_sys::boot_time;
 
@@ -44,7 +44,7 @@ pub struct Floating {
 struct Addresses {
     fence_socket: PathBuf,
     /// The fence's last response.
-    stage: Option<Stage>,
+    stage: Option<FenceStage>,
     holdings: BTreeMap<Ipv4Addr, Holder>,
     links: BTreeMap<Ipv4Addr, String>,
     added_at: BTreeMap<Ipv4Addr, Instant>,
@@ -118,7 +118,10 @@ impl Addresses {
         let held = self.links.iter().filter(|(ip, _)| self.lifetime(**ip).is_some());
         let links: BTreeMap<_, _> = held.map(|(ip, link)| (*ip, link.as_str())).collect();
         let is_due = self.renewed_at.is_none_or(|at| at.elapsed() >= MAX_RENEWAL_INTERVAL);
-        if links.keys().any(|ip| !present.contains(ip) || (is_due && self.lifetime(*ip) != Some(Lifetime::Forever))) {
+        if links
+            .keys()
+            .any(|ip| !present.contains(ip) || (is_due && self.lifetime(*ip) != Some(AddressLifetime::Forever)))
+        {
             self.renew(&links)?;
             self.renewed_at = Some(Instant::now());
         }
@@ -146,7 +149,7 @@ impl Addresses {
         }
     }
 
-    fn lifetime(&self, ip: Ipv4Addr) -> Option<Lifetime> {
+    fn lifetime(&self, ip: Ipv4Addr) -> Option<AddressLifetime> {
         self.holdings.get(&ip)?.lifetime(self.stage.as_ref(), boot_time::now())
     }
 
@@ -167,8 +170,8 @@ impl Addresses {
         let mut batch = String::new();
         for (ip, link) in links {
             let lifetime = match self.lifetime(*ip) {
-                Some(Lifetime::Forever) => "forever".to_owned(),
-                Some(Lifetime::Seconds(seconds)) => seconds.to_string(),
+                Some(AddressLifetime::Forever) => "forever".to_owned(),
+                Some(AddressLifetime::Seconds(seconds)) => seconds.to_string(),
                 None => continue,
             };
             // With a global scope, the kernel could choose the address as the source of the host and all its guests.

@@ -13,7 +13,7 @@ use blixard_model::types::InstanceId;
 use blixard_model::unit::VmUnit;
 use mdns_sd::{Error, IfKind, IfPredicate, ServiceDaemon, ServiceInfo};
 
-use super::background::Job;
+use super::background::BackgroundStep;
 use super::steps::Steps;
 
 /// The service type to register. Host names are published as part of a service.
@@ -28,7 +28,7 @@ pub struct MdnsResponder {
     published: Records,
 }
 
-impl Job for MdnsResponder {
+impl BackgroundStep for MdnsResponder {
     const NAME: &str = "mdns";
     type Input = Records;
     type Output = ();

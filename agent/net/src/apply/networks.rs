@@ -3,42 +3,42 @@
 use std::collections::BTreeMap;
 
 use blixard_host::run_dir::RunDir;
-use blixard_model::network::Endpoint;
+use blixard_model::network::TunnelEndpoint;
 use blixard_model::types::NetworkName;
 
 use super::fdb::Fdb;
 use super::nft::Tables;
 use super::run_batch;
 use super::steps::{StepResult, Steps};
-use super::tunnel::Tunnel;
-use crate::plan::Plan;
-use crate::plan::ruleset::Table;
+use super::tunnel::AppliedTunnel;
+use crate::plan::NetworkPlan;
+use crate::plan::ruleset::NftTable;
 
 pub type NetworkResults = BTreeMap<NetworkName, StepResult>;
 
-pub struct Networks {
+pub struct AppliedNetworks {
     /// `None` if the host does not take part.
-    tunnel: Option<Tunnel>,
+    tunnel: Option<AppliedTunnel>,
     fdbs: BTreeMap<NetworkName, Fdb>,
 }
 
-impl Networks {
+impl AppliedNetworks {
     pub fn new(run_dir: &RunDir, tunnel_port: Option<u16>) -> Self {
-        Self { tunnel: tunnel_port.map(|port| Tunnel::new(run_dir, port)), fdbs: BTreeMap::new() }
+        Self { tunnel: tunnel_port.map(|port| AppliedTunnel::new(run_dir, port)), fdbs: BTreeMap::new() }
     }
 
     /// Returns the tunnel's endpoint. The `previous` one stays if the key is unreadable, because the kernel still has it.
-    pub fn endpoint(&self, previous: Option<Endpoint>) -> Option<Endpoint> {
+    pub fn endpoint(&self, previous: Option<TunnelEndpoint>) -> Option<TunnelEndpoint> {
         self.tunnel.as_ref()?.endpoint().or(previous)
     }
 
     /// Returns the result of each network, including the refused ones. No link exists without its rules.
-    pub fn apply(&mut self, plan: &Plan, tables: &mut Tables, steps: &mut Steps) -> NetworkResults {
-        let Plan { directory, links, .. } = plan;
+    pub fn apply(&mut self, plan: &NetworkPlan, tables: &mut Tables, steps: &mut Steps) -> NetworkResults {
+        let NetworkPlan { directory, links, .. } = plan;
 
         // No link may exist without its rules, so the rules change only if the removal of links has succeeded.
         let rules = run_batch("ip -force", &links.removals)
-            .and_then(|()| tables.sync(Table::Gateways, &plan.rulesets[&Table::Gateways]));
+            .and_then(|()| tables.sync(NftTable::Gateways, &plan.rulesets[&NftTable::Gateways]));
         let rules = steps.record("prepare the private networks", rules);
 
         let tunnel = match &mut self.tunnel {

@@ -9,7 +9,7 @@ use blixard_sys::program::HANG_TIMEOUT;
 use serde_json::Value;
 
 use super::{PROGRAM_TIMEOUT, run, run_within};
-use crate::plan::ruleset::{Ruleset, Table};
+use crate::plan::ruleset::{NftTable, Ruleset};
 
 /// Runs `nft`. Its deadline doubles with each timeout, or rules that are too large for a slow host would never apply.
 struct Nft {
@@ -43,8 +43,8 @@ impl Nft {
 pub struct Tables {
     nft: Nft,
     /// It lacks the tables whose state in the kernel is unknown.
-    installed: BTreeMap<Table, Installed>,
-    writes: BTreeMap<Table, u64>,
+    installed: BTreeMap<NftTable, Installed>,
+    writes: BTreeMap<NftTable, u64>,
 }
 
 struct Installed {
@@ -58,7 +58,7 @@ impl Tables {
     /// Installs `ruleset`, unless the kernel has it.
     ///
     /// A change takes one call of `nft`. Its event causes another pass, which verifies the table.
-    pub fn sync(&mut self, table: Table, ruleset: &Ruleset) -> io::Result<()> {
+    pub fn sync(&mut self, table: NftTable, ruleset: &Ruleset) -> io::Result<()> {
         if let Some(installed) = self.installed.get_mut(&table).filter(|installed| installed.ruleset == *ruleset) {
             if installed.is_verified || ruleset.is_empty() || installed.verify(table, &mut self.nft) {
                 return Ok(());
@@ -73,24 +73,24 @@ impl Tables {
     }
 
     /// Makes the next [`Self::sync`] compare the table with its ruleset.
-    pub fn suspect(&mut self, table: Table) {
+    pub fn suspect(&mut self, table: NftTable) {
         self.installed.entry(table).and_modify(|installed| installed.is_verified = false);
     }
 
     /// Returns the tables that have rules.
-    pub fn present(&self) -> BTreeSet<Table> {
+    pub fn present(&self) -> BTreeSet<NftTable> {
         self.installed.iter().filter(|(_, installed)| !installed.ruleset.is_empty()).map(|(table, _)| *table).collect()
     }
 
     /// Returns how often a table was written. Before each time, its rules may have been missing.
-    pub fn writes(&self, table: Table) -> u64 {
+    pub fn writes(&self, table: NftTable) -> u64 {
         self.writes.get(&table).copied().unwrap_or(0)
     }
 }
 
 impl Installed {
     /// Returns whether the table is intact, and removes the objects that only earlier rules have used.
-    fn verify(&mut self, table: Table, nft: &mut Nft) -> bool {
+    fn verify(&mut self, table: NftTable, nft: &mut Nft) -> bool {
         let Ok(text) = nft.run(&format!("--terse --stateless --handle list table {table}"), "") else { return false };
         let listing = Listing::parse(&text);
         // nftables rewords rules, so only an earlier listing can be compared with their text.

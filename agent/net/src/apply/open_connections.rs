@@ -7,13 +7,15 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use blixard_host::net::exchange::POLL_INTERVAL;
-use blixard_model::service::Departure;
+use blixard_model::service::ServiceDeparture;
 use blixard_model::types::Attempt;
-use reading::{Connection, Reading};
+use reading::{Reading, TranslatedConnection};
 
-use super::background::Job;
+use super::background::BackgroundStep;
 use super::steps::Steps;
-use crate::plan::services::leaving::{Handover, Leaving, LeavingReplica, MAX_CLOSING_TIME, Phase, Progress};
+use crate::plan::services::leaving::{
+    AddressHandover, LeavePhase, LeaveProgress, Leaving, LeavingReplica, MAX_CLOSING_TIME,
+};
 
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// How long new clients wait for a handover whose timeout is still far away.
@@ -23,10 +25,10 @@ const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct OpenConnections {
-    departures: BTreeMap<Departure, (Ipv4Addr, Instant)>,
+    departures: BTreeMap<ServiceDeparture, (Ipv4Addr, Instant)>,
     /// When the last departure of each replica has ended. Direct connections from before have had their time.
     returned_at: BTreeMap<Ipv4Addr, Instant>,
-    finished: BTreeSet<Departure>,
+    finished: BTreeSet<ServiceDeparture>,
     releases: BTreeMap<Attempt, Release>,
     /// `None` while nothing waits.
     reading_time: Option<Duration>,
@@ -34,19 +36,19 @@ pub struct OpenConnections {
 
 struct Release {
     began: Instant,
-    phase: Phase,
+    phase: LeavePhase,
     phase_since: Instant,
     /// The connections that have outlasted the last attempt to close.
-    lasting: BTreeSet<Connection>,
+    lasting: BTreeSet<TranslatedConnection>,
 }
 
-impl Job for OpenConnections {
+impl BackgroundStep for OpenConnections {
     const NAME: &str = "open-connections";
     /// What the installed rules were planned with.
     type Input = Leaving;
-    type Output = Progress;
+    type Output = LeaveProgress;
 
-    fn run(&mut self, leaving: &Leaving, steps: &mut Steps) -> Progress {
+    fn run(&mut self, leaving: &Leaving, steps: &mut Steps) -> LeaveProgress {
         let began = Instant::now();
         let unfinished: Vec<_> = leaving.replicas.values().filter(|replica| !replica.is_finished).collect();
         let is_waiting = !unfinished.is_empty() || !leaving.handovers.is_empty();
@@ -68,14 +70,14 @@ impl Job for OpenConnections {
 
 impl OpenConnections {
     /// Ends the waits that are over. Without a `reading`, only a timeout ends one.
-    fn advance(&mut self, leaving: &Leaving, reading: Option<&Reading>, now: Instant) -> Progress {
+    fn advance(&mut self, leaving: &Leaving, reading: Option<&Reading>, now: Instant) -> LeaveProgress {
         self.forget_ended(leaving, now);
 
         // A reading proves nothing about a replica that still gets new connections.
         let mut served = BTreeSet::<Ipv4Addr>::new();
         for (address, handover) in &leaving.handovers {
             let release = self.releases.entry(handover.attempt).or_insert_with(|| Release::new(now));
-            if release.phase == Phase::Serving || handover.phase == Phase::Serving {
+            if release.phase == LeavePhase::Serving || handover.phase == LeavePhase::Serving {
                 served.extend(&handover.followed);
             }
             release.advance(*address, handover, reading, now);
@@ -91,7 +93,7 @@ impl OpenConnections {
         }
 
         let phases = self.releases.iter().map(|(attempt, release)| (*attempt, release.phase)).collect();
-        Progress { finished: self.finished.clone(), phases }
+        LeaveProgress { finished: self.finished.clone(), phases }
     }
 
     fn forget_ended(&mut self, leaving: &Leaving, now: Instant) {
@@ -120,10 +122,10 @@ impl OpenConnections {
 
 impl Release {
     const fn new(now: Instant) -> Self {
-        Self { began: now, phase: Phase::Closing, phase_since: now, lasting: BTreeSet::new() }
+        Self { began: now, phase: LeavePhase::Closing, phase_since: now, lasting: BTreeSet::new() }
     }
 
-    fn advance(&mut self, address: Ipv4Addr, handover: &Handover, reading: Option<&Reading>, now: Instant) {
+    fn advance(&mut self, address: Ipv4Addr, handover: &AddressHandover, reading: Option<&Reading>, now: Instant) {
         let open = reading.map(|reading| awaited(address, handover, reading));
         let timeout = match &open {
             Some(open) if !open.is_empty() => {
@@ -135,13 +137,15 @@ impl Release {
         let is_idle = open.as_ref().is_some_and(BTreeSet::is_empty);
 
         let next = match self.phase {
-            Phase::Finished => Phase::Finished,
-            _ if remaining.is_zero() => Phase::Finished,
+            LeavePhase::Finished => LeavePhase::Finished,
+            _ if remaining.is_zero() => LeavePhase::Finished,
             // Only a reading under rules that accept no new connection proves that none is left.
-            Phase::Closing if is_idle && handover.phase != Phase::Serving => Phase::Finished,
-            _ if remaining <= MAX_CLOSING_TIME => Phase::Closing,
-            Phase::Closing if !is_idle && now >= self.phase_since + CLOSING_ATTEMPT => Phase::Serving,
-            Phase::Serving if open.as_ref().is_some_and(|open| open.is_disjoint(&self.lasting)) => Phase::Closing,
+            LeavePhase::Closing if is_idle && handover.phase != LeavePhase::Serving => LeavePhase::Finished,
+            _ if remaining <= MAX_CLOSING_TIME => LeavePhase::Closing,
+            LeavePhase::Closing if !is_idle && now >= self.phase_since + CLOSING_ATTEMPT => LeavePhase::Serving,
+            LeavePhase::Serving if open.as_ref().is_some_and(|open| open.is_disjoint(&self.lasting)) => {
+                LeavePhase::Closing
+            }
             unchanged => unchanged,
         };
         if next != self.phase {
@@ -153,7 +157,7 @@ impl Release {
 }
 
 /// Returns the connections that delay the release of `address`.
-fn awaited(address: Ipv4Addr, handover: &Handover, reading: &Reading) -> BTreeSet<Connection> {
+fn awaited(address: Ipv4Addr, handover: &AddressHandover, reading: &Reading) -> BTreeSet<TranslatedConnection> {
     let mut awaited = BTreeSet::new();
     for (connection, idle) in reading.translated.iter().filter(|(connection, _)| connection.address == address) {
         if handover.replicas.get(&connection.replica).is_some_and(|timeout| is_active(*idle, *timeout)) {
@@ -180,13 +184,14 @@ mod tests {
 
     fn leaving(timeout_seconds: u64) -> Leaving {
         let timeout = Duration::from_secs(timeout_seconds);
-        let departure = Departure { instance: "web-0".parse().unwrap(), generation: Generation(1), is_stop: true };
+        let departure =
+            ServiceDeparture { instance: "web-0".parse().unwrap(), generation: Generation(1), is_stop: true };
         let replica = LeavingReplica { ip: REPLICA, timeout, is_direct: true, is_finished: false };
-        let handover = Handover {
+        let handover = AddressHandover {
             attempt: Attempt(1),
             replicas: [(REPLICA, timeout)].into(),
             followed: [REPLICA].into(),
-            phase: Phase::Closing,
+            phase: LeavePhase::Closing,
         };
         Leaving { replicas: [(departure, replica)].into(), handovers: [(ADDRESS, handover)].into() }
     }
@@ -194,7 +199,7 @@ mod tests {
     /// Each lower-case letter stands for another connection, `Z` for one that has been idle for an hour, `-` for none, and
     /// `?` for a failed reading.
     fn reading(symbol: char) -> Option<Reading> {
-        let connection = Connection {
+        let connection = TranslatedConnection {
             client: SocketAddrV4::new(Ipv4Addr::LOCALHOST, symbol as u16),
             address: ADDRESS,
             replica: REPLICA,

@@ -12,7 +12,7 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use socket2::SockRef;
 use tokio::net::TcpSocket;
 
-use super::background::Job;
+use super::background::BackgroundStep;
 use super::steps::Steps;
 
 /// The kernel repeats a lost SYN after one second.
@@ -36,7 +36,7 @@ impl Probes {
     }
 }
 
-impl Job for Probes {
+impl BackgroundStep for Probes {
     const NAME: &str = "probes";
     type Input = BTreeSet<SocketAddrV4>;
     type Output = BTreeSet<SocketAddrV4>;

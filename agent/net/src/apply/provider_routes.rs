@@ -14,7 +14,7 @@ use blixard_host::net::exchange::{POLL_INTERVAL, ProviderRoute, route_unit};
 use blixard_model::types::Attempt;
 use blixard_sys::program::run_tool_within;
 
-use super::background::Job;
+use super::background::BackgroundStep;
 use super::run;
 use super::steps::Steps;
 
@@ -141,7 +141,7 @@ impl<P: Provider> ProviderRoutes<P> {
     }
 }
 
-impl<P: Provider> Job for ProviderRoutes<P> {
+impl<P: Provider> BackgroundStep for ProviderRoutes<P> {
     const NAME: &str = "provider-routes";
     /// The addresses that this host has, each with its assignment.
     type Input = BTreeMap<Ipv4Addr, Attempt>;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use super::background::Job;
+use super::background::BackgroundStep;
 use super::steps::Steps;
 use super::{Applied, run};
 use crate::plan::private::dns::Zone;
@@ -12,9 +12,9 @@ use crate::plan::private::dns::Zone;
 const RESOLVED_SOCKET: &str = "/run/systemd/resolve/io.systemd.Resolve";
 
 #[derive(Default)]
-pub struct Resolver(Applied<Vec<Zone>>);
+pub struct DnsResolver(Applied<Vec<Zone>>);
 
-impl Job for Resolver {
+impl BackgroundStep for DnsResolver {
     const NAME: &str = "resolver";
     type Input = Vec<Zone>;
     type Output = ();

@@ -5,9 +5,9 @@ use std::net::Ipv4Addr;
 
 use blixard_host::net::exchange::ServiceFault;
 use blixard_host::run_dir::RunDir;
-use blixard_model::firewall::Policy;
+use blixard_model::firewall::FirewallPolicy;
 use blixard_model::service::floating::Holder;
-use blixard_model::service::{Departure, ServiceDirectory, ServiceReport};
+use blixard_model::service::{ServiceDeparture, ServiceDirectory, ServiceReport};
 use blixard_model::types::VmName;
 
 use super::floating::Floating;
@@ -15,15 +15,15 @@ use super::networks::NetworkResults;
 use super::nft::Tables;
 use super::run_batch;
 use super::steps::{StepResult, Steps};
-use crate::plan::Plan;
+use crate::plan::NetworkPlan;
 use crate::plan::firewall::translated;
-use crate::plan::ruleset::Table;
-use crate::plan::services::leaving::{Leaving, Phase};
+use crate::plan::ruleset::NftTable;
+use crate::plan::services::leaving::{LeavePhase, Leaving};
 
-pub struct Services {
+pub struct AppliedServices {
     floating: Floating,
     /// The firewalls at the time of the last translations that were installed.
-    policies: BTreeMap<VmName, Policy>,
+    policies: BTreeMap<VmName, FirewallPolicy>,
 }
 
 pub struct ServiceResults {
@@ -36,14 +36,14 @@ pub struct ServiceResults {
     pub is_translating: bool,
 }
 
-impl Services {
+impl AppliedServices {
     pub fn new(run_dir: &RunDir) -> Self {
         Self { floating: Floating::new(run_dir), policies: BTreeMap::new() }
     }
 
     pub fn apply(
         &mut self,
-        plan: &mut Plan,
+        plan: &mut NetworkPlan,
         networks: &NetworkResults,
         tables: &mut Tables,
         steps: &mut Steps,
@@ -51,7 +51,7 @@ impl Services {
         // No connection may bypass a firewall, so its checks come before the first translation to its VM, and go after
         // the last.
         let checks = translated::transitional(&self.policies, &plan.directory.firewalls, &plan.services.sources);
-        let checked = steps.record("check translated connections", tables.sync(Table::TranslatedFirewalls, &checks));
+        let checked = steps.record("check translated connections", tables.sync(NftTable::TranslatedFirewalls, &checks));
         if checked.is_err() {
             plan.refuse_unchecked();
         }
@@ -60,13 +60,13 @@ impl Services {
         let routed = steps.record("route the replies of published ports", routed);
 
         let mut install = |step, table| steps.record(step, tables.sync(table, &plan.rulesets[&table]));
-        let direct = install("forward connections between VMs", Table::DirectServices);
-        let translated = install("translate the connections of services", Table::TranslatedServices);
+        let direct = install("forward connections between VMs", NftTable::DirectServices);
+        let translated = install("translate the connections of services", NftTable::TranslatedServices);
 
         let mut firewall_error = checked.clone().err();
         if checked.is_ok() && translated.is_ok() {
-            if checks != plan.rulesets[&Table::TranslatedFirewalls] {
-                firewall_error = install("remove the checks of former services", Table::TranslatedFirewalls).err();
+            if checks != plan.rulesets[&NftTable::TranslatedFirewalls] {
+                firewall_error = install("remove the checks of former services", NftTable::TranslatedFirewalls).err();
             }
             self.policies.clone_from(&plan.directory.firewalls.policies);
         }
@@ -88,7 +88,7 @@ impl Services {
             let open: BTreeSet<_> = open.map(|(departure, _)| departure).collect();
             report
                 .departed
-                .extend(directory.departures.iter().filter(|one| !open.contains(one)).map(Departure::finished));
+                .extend(directory.departures.iter().filter(|one| !open.contains(one)).map(ServiceDeparture::finished));
         }
         report.attached = outcome.attached_addresses(plan, networks);
 
@@ -105,7 +105,7 @@ impl Services {
 /// Keeps the addresses whose open connections still have time.
 fn postpone_releases(holdings: &mut BTreeMap<Ipv4Addr, Holder>, leaving: &Leaving) {
     for (address, holder) in holdings {
-        if leaving.handovers.get(address).is_some_and(|handover| handover.phase != Phase::Finished) {
+        if leaving.handovers.get(address).is_some_and(|handover| handover.phase != LeavePhase::Finished) {
             holder.is_releasing = false;
         }
     }
@@ -127,7 +127,7 @@ struct Outcome {
 
 impl Outcome {
     /// Returns the fault of each service that has one. A failed step takes precedence over a fault in the plan.
-    fn faults(&self, plan: &Plan) -> BTreeMap<VmName, ServiceFault> {
+    fn faults(&self, plan: &NetworkPlan) -> BTreeMap<VmName, ServiceFault> {
         let mut faults = BTreeMap::new();
         for (vm, local) in &plan.services.by_vm {
             if let Some(error) = self.error_of(vm, plan) {
@@ -140,7 +140,7 @@ impl Outcome {
     }
 
     /// Returns the error of a failed step that the service of `vm` depends on.
-    fn error_of(&self, vm: &VmName, plan: &Plan) -> Option<&str> {
+    fn error_of(&self, vm: &VmName, plan: &NetworkPlan) -> Option<&str> {
         let directory = &plan.directory.services;
         let settings = &directory.by_vm[vm].settings;
         let is_holder = settings.floating_addresses().iter().any(|ip| directory.holdings.contains_key(ip));
@@ -165,7 +165,7 @@ impl Outcome {
     }
 
     /// Returns why this host does not translate connections to `vm`.
-    fn translation_error(&self, vm: &VmName, plan: &Plan) -> Option<&str> {
+    fn translation_error(&self, vm: &VmName, plan: &NetworkPlan) -> Option<&str> {
         if let Err(error) = &self.translated {
             return Some(error);
         }
@@ -179,7 +179,7 @@ impl Outcome {
     }
 
     /// Returns the floating addresses that this host is able to hold.
-    fn attached_addresses(&self, plan: &Plan, networks: &NetworkResults) -> BTreeSet<Ipv4Addr> {
+    fn attached_addresses(&self, plan: &NetworkPlan, networks: &NetworkResults) -> BTreeSet<Ipv4Addr> {
         let directory = &plan.directory.services;
 
         let mut served = BTreeSet::new();

@@ -14,9 +14,9 @@ use super::run_batch;
 use super::steps::Steps;
 
 #[derive(Default)]
-pub struct Attachments(MtuSync);
+pub struct TapAttachments(MtuSync);
 
-impl Attachments {
+impl TapAttachments {
     /// Attaches the detached taps, and sets the MTU and the hairpin mode of all.
     pub fn apply(&mut self, guests: &[InstalledGuest], hairpin_taps: &[String], steps: &mut Steps) -> TapFaults {
         let mut faults = TapFaults::new();

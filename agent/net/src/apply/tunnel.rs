@@ -9,13 +9,13 @@ use std::path::PathBuf;
 
 use blixard_host::net::link;
 use blixard_host::run_dir::{self, RunDir};
-use blixard_model::network::{Directory, Endpoint, Peer};
+use blixard_model::network::{Directory, TunnelEndpoint, TunnelPeer};
 use blixard_model::types::TunnelKey;
 
 use super::{Applied, run, run_batch};
 use crate::facts::links::TUNNEL;
 
-pub struct Tunnel {
+pub struct AppliedTunnel {
     port: u16,
     key_file: PathBuf,
     keys: Option<Keys>,
@@ -27,14 +27,14 @@ struct Keys {
     public: TunnelKey,
 }
 
-impl Tunnel {
+impl AppliedTunnel {
     pub fn new(run_dir: &RunDir, port: u16) -> Self {
         Self { port, key_file: run_dir.path().join("tunnel-key"), keys: None, config: Applied::default() }
     }
 
     /// Returns `None` until [`Self::sync`] has read or created the key.
-    pub fn endpoint(&self) -> Option<Endpoint> {
-        Some(Endpoint { key: self.keys.as_ref()?.public, port: self.port })
+    pub fn endpoint(&self) -> Option<TunnelEndpoint> {
+        Some(TunnelEndpoint { key: self.keys.as_ref()?.public, port: self.port })
     }
 
     fn load_keys(&self) -> io::Result<Keys> {
@@ -60,7 +60,7 @@ impl Tunnel {
         // A recreated link has no peers. Its new index changes the text.
         let mut config =
             format!("# {:?}\n[Interface]\nPrivateKey={key}\nListenPort={}\n", link::index(TUNNEL), self.port);
-        for Peer { slot, endpoint, address, .. } in directory.peers.values() {
+        for TunnelPeer { slot, endpoint, address, .. } in directory.peers.values() {
             _ = writeln!(config, "[Peer]\nPublicKey={}\nAllowedIPs={}/32", endpoint.key, slot.tunnel_ip());
             config.extend(address.ip().map(|ip| format!("Endpoint={}\n", SocketAddr::new(ip, endpoint.port))));
         }

@@ -9,20 +9,20 @@ use blixard_host::net::link::{self, FLOATING_LABEL, GROUP, calls_netfilter};
 use blixard_host::net::tap::SYS_CLASS_NET;
 use ipnet::Ipv4Net;
 
-use super::routes::{self, Route};
+use super::routes::{self, KernelRoute};
 
 pub const TUNNEL: &str = "blixard0";
 
 #[derive(Default)]
-pub struct Links {
+pub struct NetworkLinks {
     /// The links that have an address, or a name like those of private networks.
-    pub by_name: BTreeMap<String, Link>,
-    pub addresses: Vec<Address>,
-    pub routes: Vec<Route>,
+    pub by_name: BTreeMap<String, NetworkLink>,
+    pub addresses: Vec<LinkAddress>,
+    pub routes: Vec<KernelRoute>,
 }
 
 #[derive(Clone, Default)]
-pub struct Link {
+pub struct NetworkLink {
     pub index: u32,
     pub group: u32,
     pub is_up: bool,
@@ -36,7 +36,7 @@ pub struct Link {
     pub calls_netfilter: bool,
 }
 
-pub struct Address {
+pub struct LinkAddress {
     /// [`FLOATING_LABEL`] for a floating address.
     pub link: String,
     pub ip: Ipv4Addr,
@@ -47,7 +47,7 @@ pub fn has_private_name(link: &str) -> bool {
     link == TUNNEL || link.starts_with("bx")
 }
 
-impl Link {
+impl NetworkLink {
     fn read(name: &str) -> Option<Self> {
         let group = link::attribute(name, "netdev_group").unwrap_or_default();
         Some(Self {
@@ -66,7 +66,7 @@ impl Link {
     }
 }
 
-impl Links {
+impl NetworkLinks {
     pub(crate) fn read() -> io::Result<Self> {
         let mut names: BTreeSet<_> =
             names_in(SYS_CLASS_NET.as_ref())?.into_iter().filter(|name| has_private_name(name)).collect();
@@ -74,9 +74,9 @@ impl Links {
         for (mut label, ip, prefix) in link::addresses()? {
             label.truncate(label.find(':').unwrap_or(label.len()));
             names.insert(label.clone());
-            addresses.push(Address { link: label, ip, prefix });
+            addresses.push(LinkAddress { link: label, ip, prefix });
         }
-        let by_name = names.iter().filter_map(|name| Some((name.clone(), Link::read(name)?))).collect();
+        let by_name = names.iter().filter_map(|name| Some((name.clone(), NetworkLink::read(name)?))).collect();
         Ok(Self { by_name, addresses, routes: routes::read() })
     }
 
@@ -92,14 +92,14 @@ impl Links {
         self.by_name.get(bridge).is_some_and(|link| link.calls_netfilter)
     }
 
-    pub fn addresses_of(&self, link: &str) -> impl Iterator<Item = &Address> {
+    pub fn addresses_of(&self, link: &str) -> impl Iterator<Item = &LinkAddress> {
         self.addresses.iter().filter(move |address| address.link == link)
     }
 
     /// Returns the host's own addresses, at which a published port is reached.
-    fn own_addresses(&self) -> impl Iterator<Item = &Address> {
+    fn own_addresses(&self) -> impl Iterator<Item = &LinkAddress> {
         let all = self.addresses.iter();
-        all.filter(|Address { link, ip, .. }| link != FLOATING_LABEL && !ip.is_loopback() && !self.is_private(link))
+        all.filter(|LinkAddress { link, ip, .. }| link != FLOATING_LABEL && !ip.is_loopback() && !self.is_private(link))
     }
 
     pub fn owns(&self, ip: Ipv4Addr) -> bool {

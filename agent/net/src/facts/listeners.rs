@@ -11,7 +11,7 @@ use netlink_packet_core::DefaultMessage;
 use procfs::{ProcResult, net};
 use rustix::net::netlink::SOCK_DIAG;
 
-use super::links::Links;
+use super::links::NetworkLinks;
 use super::{ephemeral_ports, netlink};
 
 /// The host's addresses on which each port has a listener. The unspecified address stands for all.
@@ -48,7 +48,7 @@ impl Socket {
 }
 
 /// Returns the listeners that IPv4 clients reach on the ports that `services` publish on every host.
-pub(super) fn read(services: &ServiceDirectory, links: &Links) -> io::Result<Listeners> {
+pub(super) fn read(services: &ServiceDirectory, links: &NetworkLinks) -> io::Result<Listeners> {
     let mut listeners = Listeners::new();
     for protocol in Protocol::ALL {
         let published = services.by_vm.values().flat_map(|service| &service.settings.publish);

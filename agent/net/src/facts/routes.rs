@@ -12,7 +12,7 @@ use procfs::net::{RouteEntries, RouteEntry};
 
 use super::links::has_private_name;
 
-pub struct Route {
+pub struct KernelRoute {
     pub link: String,
     /// Whether that link belongs to a private network.
     pub is_private: bool,
@@ -20,7 +20,7 @@ pub struct Route {
     pub gateway: Option<Ipv4Addr>,
 }
 
-impl Route {
+impl KernelRoute {
     fn new(entry: RouteEntry) -> Option<Self> {
         Some(Self {
             is_private: has_private_name(&entry.iface) && is_private(&entry.iface),
@@ -35,13 +35,13 @@ impl Route {
     }
 }
 
-pub fn read() -> Vec<Route> {
+pub fn read() -> Vec<KernelRoute> {
     let rows = proc_table::read::<RouteEntries>("/proc/net/route");
-    rows.into_iter().flat_map(|row| row.0).filter_map(Route::new).collect()
+    rows.into_iter().flat_map(|row| row.0).filter_map(KernelRoute::new).collect()
 }
 
 /// Describes a route whose gateway or destination is in `subnet`. A host with a /32 address has its gateway in no subnet.
-pub fn overlap(routes: &[Route], subnet: Subnet) -> Option<String> {
+pub fn overlap(routes: &[KernelRoute], subnet: Subnet) -> Option<String> {
     routes.iter().filter(|route| !route.is_private).find_map(|route| {
         let destination = (route.destination.prefix_len() >= subnet.prefix()).then_some(route.destination.addr());
         let used = route.gateway.into_iter().chain(destination).find(|ip| subnet.overlaps(*ip, 32))?;

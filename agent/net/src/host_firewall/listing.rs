@@ -4,7 +4,7 @@
 
 use blixard_model::types::NetworkName;
 
-pub struct Ruleset<'a>(Vec<Table<'a>>);
+pub struct HostRuleset<'a>(Vec<Table<'a>>);
 
 struct Table<'a> {
     /// The family and the name, such as `inet nixos-fw`.
@@ -24,7 +24,7 @@ pub struct Families {
     pub ipv6: bool,
 }
 
-impl<'a> Ruleset<'a> {
+impl<'a> HostRuleset<'a> {
     pub fn parse(text: &'a str) -> Self {
         let mut tables: Vec<Table<'a>> = Vec::new();
         for line in text.lines().map(str::trim) {
@@ -168,7 +168,7 @@ table netdev blixard {
 
     #[test]
     fn a_filter_is_reported_unless_it_exempts_the_bridge() {
-        let rules = Ruleset::parse(LISTING);
+        let rules = HostRuleset::parse(LISTING);
         assert_eq!(rules.forward_filters("br1", BOTH), ["inet nixos-fw", "ip6 filter"]);
         assert_eq!(rules.forward_filters("br1", Families { ipv6: false, ..BOTH }), ["inet nixos-fw"]);
         assert_eq!(rules.forward_filters("br0", BOTH), [""; 0]);
@@ -177,14 +177,14 @@ table netdev blixard {
         assert_eq!(rules.reverse_path_filters("br1", Families { ipv4: false, ipv6: false }), [""; 0]);
 
         let loose = LISTING.replace("mark . iif oif", "mark oif");
-        assert_eq!(Ruleset::parse(&loose).reverse_path_filters("br1", BOTH), [""; 0]);
+        assert_eq!(HostRuleset::parse(&loose).reverse_path_filters("br1", BOTH), [""; 0]);
     }
 
     #[test]
     fn private_networks_need_a_rule_for_input_and_one_for_forwarding() {
         let with_input = LISTING.replace("br1", "bx-*");
-        assert_eq!(Ruleset::parse(&with_input).private_filters(), ["inet nixos-fw"]);
-        assert_eq!(Ruleset::parse(&with_input.replace("br0", "bx-*")).private_filters(), [""; 0]);
+        assert_eq!(HostRuleset::parse(&with_input).private_filters(), ["inet nixos-fw"]);
+        assert_eq!(HostRuleset::parse(&with_input.replace("br0", "bx-*")).private_filters(), [""; 0]);
     }
 
     #[test]
@@ -192,12 +192,12 @@ table netdev blixard {
         let own = "table ip blixard-services {\nchain postrouting {\nct status dnat masquerade\n}\n}\n";
         let strict = "table ip filter {\nchain FORWARD {\ntype filter hook forward priority 0; policy drop;\n";
         let listings = [strict.to_owned(), format!("{own}{strict}"), format!("{own}{strict}ct status dnat accept\n")];
-        assert_eq!(listings.map(|text| Ruleset::parse(&text).service_filters().concat()), ["", "ip filter", ""]);
+        assert_eq!(listings.map(|text| HostRuleset::parse(&text).service_filters().concat()), ["", "ip filter", ""]);
     }
 
     #[test]
     fn a_tap_is_protected_only_by_a_chain_with_rules() {
-        let rules = Ruleset::parse(LISTING);
+        let rules = HostRuleset::parse(LISTING);
         assert_eq!(["vm-web-0", "vm-web", "vm-db-0"].map(|tap| rules.has_antispoof_rules(tap)), [true, false, false]);
     }
 }

@@ -19,7 +19,7 @@ use blixard_model::types::{AddressRange, AddressSet, Interval, NetworkName};
 use self::attempts::set_name;
 use super::private::links::host_mac;
 use super::ruleset::{DROP_ENCAPSULATED, DROP_HIDDEN_HEADER, Ruleset, addresses, braced, each, intervals};
-use crate::facts::Facts;
+use crate::facts::NetworkFacts;
 
 /// The kinds of NDP packets from whose source address neighbours learn.
 const NDP: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, nd-router-solicit, nd-router-advert }";
@@ -65,13 +65,13 @@ struct Field {
 
 /// What happens to a guest's forged packets. A claim of a host's address is dropped in any case.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Policy {
+pub enum SpoofingPolicy {
     Allow,
     Report,
     Drop,
 }
 
-impl Policy {
+impl SpoofingPolicy {
     pub fn of(directory: &Directory, port: &Port) -> Self {
         match &port.segment {
             Segment::Lan(_) if directory.routers.contains(&port.unit.instance.vm) => Self::Allow,
@@ -91,7 +91,7 @@ fn has_anti_spoofing(directory: &Directory, port: &Port, lan: &str) -> bool {
     }
 }
 
-pub fn ruleset(directory: &Directory, facts: &Facts, ports: &[Port]) -> Ruleset {
+pub fn ruleset(directory: &Directory, facts: &NetworkFacts, ports: &[Port]) -> Ruleset {
     let mut table = Ruleset::default();
     if ports.is_empty() {
         return table;
@@ -121,7 +121,7 @@ fn version_of(ip: IpAddr) -> u8 {
 }
 
 /// Adds the sets of one IP version: the addresses that the rules compare with, and the forgeries that they record.
-fn add_sets(table: &mut Ruleset, directory: &Directory, facts: &Facts, ports: &[Port], version: u8) {
+fn add_sets(table: &mut Ruleset, directory: &Directory, facts: &NetworkFacts, ports: &[Port], version: u8) {
     let kind = format!("ipv{version}_addr");
     let on_tap = format!("iface_index . {kind}");
 
@@ -147,7 +147,12 @@ fn add_sets(table: &mut Ruleset, directory: &Directory, facts: &Facts, ports: &[
 }
 
 /// Returns the addresses that a guest may use only if they are its own.
-fn reserved_addresses(directory: &Directory, facts: &Facts, ports: &[Port], hosts: &BTreeSet<IpAddr>) -> AddressSet {
+fn reserved_addresses(
+    directory: &Directory,
+    facts: &NetworkFacts,
+    ports: &[Port],
+    hosts: &BTreeSet<IpAddr>,
+) -> AddressSet {
     // The manifest names a LAN's gateway only if anti-spoofing is enabled. This host's own gateways are added, so that
     // a VM that acts as one is reported before the operator enables it.
     let default_routes = facts.links.routes.iter().filter(|route| route.is_default());
@@ -180,19 +185,24 @@ fn own_addresses(directory: &Directory, port: &Port, hosts: &BTreeSet<IpAddr>) -
 
 /// Returns the rules that record the packets whose `field` meets `condition`, and may drop them. A full set ends its rule,
 /// so the drop has its own.
-fn catch(forgery: Forgery, Field { packets, address, version }: Field, condition: &str, policy: Policy) -> String {
+fn catch(
+    forgery: Forgery,
+    Field { packets, address, version }: Field,
+    condition: &str,
+    policy: SpoofingPolicy,
+) -> String {
     let matching = format!("{packets} {condition}");
     let matching = matching.trim();
     let record = format!("{matching} {FROM_GUEST} update @{}{version} {{ iif . {address} }}\n", set_name(forgery));
-    if policy == Policy::Drop { format!("{record}{matching} drop\n") } else { record }
+    if policy == SpoofingPolicy::Drop { format!("{record}{matching} drop\n") } else { record }
 }
 
 fn add_shared_chains(table: &mut Ruleset) {
     let claims = each(CLAIMS, |field| {
-        catch(Forgery::HostAddress, field, &format!("{} @hosts{}", field.address, field.version), Policy::Drop)
+        catch(Forgery::HostAddress, field, &format!("{} @hosts{}", field.address, field.version), SpoofingPolicy::Drop)
     });
     table.chain("host-claims", claims);
-    for (name, policy) in [("report-forged", Policy::Report), ("drop-forged", Policy::Drop)] {
+    for (name, policy) in [("report-forged", SpoofingPolicy::Report), ("drop-forged", SpoofingPolicy::Drop)] {
         let foreign =
             each(CLAIMS.into_iter().chain([SOURCE_4, SOURCE_6]), |field @ Field { address, version, .. }| {
                 let condition = format!("{address} @reserved{version} iif . {address} != @own{version}");
@@ -201,7 +211,7 @@ fn add_shared_chains(table: &mut Ruleset) {
         table.chain(name, foreign + &each(SERVERS, |(forgery, field)| catch(forgery, field, "", policy)));
     }
     for (number, field) in SENDERS.into_iter().enumerate() {
-        table.chain(format!("foreign{number}"), catch(Forgery::ForeignAddress, field, "", Policy::Drop));
+        table.chain(format!("foreign{number}"), catch(Forgery::ForeignAddress, field, "", SpoofingPolicy::Drop));
     }
     table.chain("fast-path", FAST_PATH);
     table.chain("drop-evasive", [DROP_ENCAPSULATED, DROP_EVASIVE_SERVERS, DROP_HIDDEN_HEADER].join("\n"));
@@ -225,11 +235,11 @@ fn of_lan(directory: &Directory, port: &Port) -> String {
             _ = writeln!(text, "{packets} {address} {first}-{last} iif . {address} != @own{version} drop");
         }
     }
-    match (Policy::of(directory, port), firewall) {
-        (Policy::Allow, _) => text,
-        (Policy::Report, _) => text + "jump report-forged\n",
-        (Policy::Drop, None) => text + "jump drop-forged\n",
-        (Policy::Drop, Some(firewall)) => text + &with_firewall(port, &macs, &firewall.declared_addresses),
+    match (SpoofingPolicy::of(directory, port), firewall) {
+        (SpoofingPolicy::Allow, _) => text,
+        (SpoofingPolicy::Report, _) => text + "jump report-forged\n",
+        (SpoofingPolicy::Drop, None) => text + "jump drop-forged\n",
+        (SpoofingPolicy::Drop, Some(firewall)) => text + &with_firewall(port, &macs, &firewall.declared_addresses),
     }
 }
 
@@ -285,7 +295,7 @@ fn of_private(directory: &Directory, port: &Port, name: &NetworkName) -> Option<
             Forgery::ForeignAddress,
             CLAIMS[0],
             &format!("arp saddr ip != 0.0.0.0 arp saddr ip != {ip}"),
-            Policy::Drop
+            SpoofingPolicy::Drop
         ),
         hide_shared = hide_shared.unwrap_or_default(),
         nor_shared = shared.map_or_default(|shared| format!(" ip saddr != {shared}")),

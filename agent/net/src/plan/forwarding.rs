@@ -3,9 +3,9 @@
 //! `modules/host/forwarding.nix` installs the same rules at boot, before any link is up.
 
 use super::ruleset::Ruleset;
-use crate::facts::Facts;
+use crate::facts::NetworkFacts;
 
-pub fn ruleset(facts: &Facts) -> Ruleset {
+pub fn ruleset(facts: &NetworkFacts) -> Ruleset {
     let mut table = Ruleset::default();
     if !facts.filters_forwarding {
         return table;

@@ -10,9 +10,9 @@
 use blixard_host::net::guests::Port;
 
 use super::ruleset::Ruleset;
-use crate::facts::Facts;
+use crate::facts::NetworkFacts;
 
-pub fn ruleset(facts: &Facts, ports: &[Port]) -> Ruleset {
+pub fn ruleset(facts: &NetworkFacts, ports: &[Port]) -> Ruleset {
     let mut table = Ruleset::default();
     if ports.iter().all(|port| port.login_port.is_none()) {
         return table;

@@ -14,11 +14,11 @@ use std::collections::BTreeMap;
 use blixard_model::network::Directory;
 use blixard_model::types::{HostSlot, NetworkName, Subnet};
 
-use crate::facts::links::{Address, Links};
-use crate::facts::{Facts, routes};
+use crate::facts::links::{LinkAddress, NetworkLinks};
+use crate::facts::{NetworkFacts, routes};
 
 /// Returns the networks that this host must not create, with the reasons.
-pub(super) fn refusals(directory: &Directory, facts: &Facts) -> BTreeMap<NetworkName, String> {
+pub(super) fn refusals(directory: &Directory, facts: &NetworkFacts) -> BTreeMap<NetworkName, String> {
     let refusals = directory.networks.iter().filter_map(|(name, network)| {
         let why = if !facts.has_tunnel {
             "services.blixard.tunnel.enable is not set".to_owned()
@@ -33,7 +33,7 @@ pub(super) fn refusals(directory: &Directory, facts: &Facts) -> BTreeMap<Network
 }
 
 /// Returns what a new network would break on this host. One that exists is never removed for a later conflict.
-fn conflict(bridge: &str, subnet: Subnet, directory: &Directory, links: &Links) -> Option<String> {
+fn conflict(bridge: &str, subnet: Subnet, directory: &Directory, links: &NetworkLinks) -> Option<String> {
     if links.index(bridge).is_some() && !links.is_private(bridge) {
         return Some(format!("another program has created a link named {bridge}"));
     }
@@ -42,7 +42,7 @@ fn conflict(bridge: &str, subnet: Subnet, directory: &Directory, links: &Links) 
     }
     let local = links.addresses.iter().find(|own| subnet.overlaps(own.ip, own.prefix) && !links.is_private(&own.link));
     let peer = directory.peers.values().filter_map(|peer| peer.address.ip()).find(|ip| subnet.contains(*ip));
-    let other = local.map(|Address { link, ip, prefix }| format!("{ip}/{prefix} on {link}"));
+    let other = local.map(|LinkAddress { link, ip, prefix }| format!("{ip}/{prefix} on {link}"));
     let other = other.or(peer.map(|ip| format!("the host {ip}"))).or_else(|| routes::overlap(&links.routes, subnet))?;
     Some(format!("its subnet {subnet} overlaps {other}"))
 }

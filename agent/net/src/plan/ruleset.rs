@@ -11,7 +11,7 @@ pub(super) const DROP_ENCAPSULATED: &str = "ether type != { ip, ip6, arp, 0x8035
 pub(super) const DROP_HIDDEN_HEADER: &str = "frag nexthdr { 0, 43, 44, 51, 60 } drop";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Table {
+pub enum NftTable {
     AntiSpoofing,
     TapFirewalls,
     LoginPorts,
@@ -24,7 +24,7 @@ pub enum Table {
     Forwarding,
 }
 
-impl Table {
+impl NftTable {
     pub const ALL: [Self; 10] = [
         Self::AntiSpoofing,
         Self::TapFirewalls,
@@ -57,7 +57,7 @@ impl Table {
     }
 }
 
-impl Display for Table {
+impl Display for NftTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let family = match self {
             Self::AntiSpoofing | Self::TapFirewalls | Self::LoginPorts | Self::DirectServices => "netdev",
@@ -156,7 +156,7 @@ impl Ruleset {
 
     /// Returns the input for `nft -f` that replaces the rules of `table` in one transaction, so that no packet passes
     /// between the old and the new rules. An empty ruleset removes the table.
-    pub fn transaction(&self, table: Table) -> String {
+    pub fn transaction(&self, table: NftTable) -> String {
         let mut text = format!("add table {table}\n");
         if table.keeps_state() && !self.is_empty() {
             _ = writeln!(text, "flush table {table}");

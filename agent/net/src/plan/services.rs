@@ -24,11 +24,11 @@ use blixard_model::manifest::{Direction, Protocol, PublishedPort};
 use blixard_model::network::Directory;
 use blixard_model::service::Backends;
 use blixard_model::types::{Interval, VmName};
-use leaving::{Leaving, Progress};
+use leaving::{LeaveProgress, Leaving};
 use return_routes::ReturnRoutes;
 use sources::Sources;
 
-use crate::facts::Facts;
+use crate::facts::NetworkFacts;
 
 /// A service's counter has this prefix, because the name of a VM may be a keyword of nftables.
 pub(crate) const COUNTER_PREFIX: &str = "vm-";
@@ -73,7 +73,7 @@ pub struct LocalService {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frontend {
     pub vm: VmName,
-    pub entry: Entry,
+    pub entry: ServiceEntry,
     /// The ports that programs of the host have. The unspecified address stands for all.
     pub displaced: BTreeSet<SocketAddrV4>,
     /// The addresses of the replicas that get new connections.
@@ -83,7 +83,7 @@ pub struct Frontend {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Entry {
+pub enum ServiceEntry {
     /// All ports of this address.
     Internal(Ipv4Addr),
     Published(PublishedPort),
@@ -101,7 +101,7 @@ struct PortProblems {
 }
 
 impl ServicePlan {
-    pub(super) fn new(directory: &Directory, facts: &Facts, silent: &Silent, progress: &Progress) -> Self {
+    pub(super) fn new(directory: &Directory, facts: &NetworkFacts, silent: &Silent, progress: &LeaveProgress) -> Self {
         let mut plan = Self { leaving: Leaving::new(directory, facts, progress), ..Self::default() };
         for (vm, service) in &directory.services.by_vm {
             let network = service.settings.network.as_deref();
@@ -124,12 +124,12 @@ impl ServicePlan {
     }
 
     /// Adds the frontends of one service, and whether this host can serve it.
-    fn add_service(&mut self, vm: &VmName, directory: &Directory, facts: &Facts, silent: &Silent) {
+    fn add_service(&mut self, vm: &VmName, directory: &Directory, facts: &NetworkFacts, silent: &Silent) {
         let service = &directory.services.by_vm[vm];
         if let Some(ip) = service.address {
             self.frontends.push(Frontend {
                 vm: vm.clone(),
-                entry: Entry::Internal(ip),
+                entry: ServiceEntry::Internal(ip),
                 displaced: BTreeSet::new(),
                 targets: service.ready().map(|replica| replica.ip).collect(),
                 local_targets: None,
@@ -157,7 +157,7 @@ impl ServicePlan {
         &mut self,
         vm: &VmName,
         directory: &Directory,
-        facts: &Facts,
+        facts: &NetworkFacts,
         silent: &Silent,
     ) -> PortProblems {
         let service = &directory.services.by_vm[vm];
@@ -188,7 +188,7 @@ impl ServicePlan {
 
             let mut frontend = Frontend {
                 vm: vm.clone(),
-                entry: Entry::Published(port),
+                entry: ServiceEntry::Published(port),
                 displaced,
                 targets: ready.clone(),
                 local_targets: local.clone(),
@@ -225,7 +225,7 @@ impl ServicePlan {
 }
 
 /// Returns where the host's own programs listen on a port, or within a range, that is published on every host.
-fn listeners_on(published: PublishedPort, facts: &Facts) -> BTreeSet<SocketAddrV4> {
+fn listeners_on(published: PublishedPort, facts: &NetworkFacts) -> BTreeSet<SocketAddrV4> {
     if published.address.is_some() {
         return BTreeSet::new();
     }
@@ -297,7 +297,7 @@ fn is_open(directory: &Directory, vm: &VmName, port: u16) -> bool {
 }
 
 /// Returns the link on which this host can have a floating address.
-fn floating_link(Facts { links, provider_addresses, .. }: &Facts, ip: Ipv4Addr) -> Option<&str> {
+fn floating_link(NetworkFacts { links, provider_addresses, .. }: &NetworkFacts, ip: Ipv4Addr) -> Option<&str> {
     if links.owns(ip) || links.routes.iter().any(|route| route.gateway == Some(ip)) {
         return None;
     }
@@ -310,7 +310,7 @@ fn floating_link(Facts { links, provider_addresses, .. }: &Facts, ip: Ipv4Addr) 
     on_subnet
 }
 
-fn forwarding_fault(service: &Backends, facts: &Facts) -> Option<ServiceFault> {
+fn forwarding_fault(service: &Backends, facts: &NetworkFacts) -> Option<ServiceFault> {
     if facts.is_forwarding_off {
         return Some(ServiceFault::ForwardingOff);
     }

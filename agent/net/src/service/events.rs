@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use rustix::net::netlink::{self, SocketAddrNetlink};
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType};
 
-use crate::plan::ruleset::Table;
+use crate::plan::ruleset::NftTable;
 
 const LINKS: u32 = libc::RTMGRP_LINK.cast_unsigned();
 const ROUTING_RULES: u32 = libc::RTMGRP_IPV4_RULE.cast_unsigned();
@@ -68,7 +68,7 @@ impl Events {
     }
 
     /// Waits for a relevant event and drains the queues. Returns the tables that may have changed.
-    pub fn wait(&mut self, timeout: Duration) -> io::Result<BTreeSet<Table>> {
+    pub fn wait(&mut self, timeout: Duration) -> io::Result<BTreeSet<NftTable>> {
         let deadline = Instant::now() + timeout;
         loop {
             let sources = [&self.links, &self.addresses, &self.files, &self.jobs].into_iter().chain(&self.rules);
@@ -92,7 +92,7 @@ impl Events {
 
             let mut tables = BTreeSet::new();
             if let Some(rules) = &self.rules {
-                drain(rules, |datagram| tables.extend(datagram.map_or_else(|| Table::ALL.into(), named_tables)))?;
+                drain(rules, |datagram| tables.extend(datagram.map_or_else(|| NftTable::ALL.into(), named_tables)))?;
             }
 
             if has_changes || !tables.is_empty() || Instant::now() >= deadline {
@@ -126,7 +126,9 @@ fn drain(socket: &OwnedFd, mut handle: impl FnMut(Option<&[u8]>)) -> io::Result<
 
 /// Every message about a table or its contents has the table's name as a C string. Container runtimes change other
 /// tables often.
-fn named_tables(datagram: &[u8]) -> BTreeSet<Table> {
+fn named_tables(datagram: &[u8]) -> BTreeSet<NftTable> {
     let strings = datagram.split(|byte| *byte == 0).filter(|string| string.starts_with(b"blixard"));
-    strings.flat_map(|string| Table::ALL.into_iter().filter(move |table| table.name().as_bytes() == string)).collect()
+    strings
+        .flat_map(|string| NftTable::ALL.into_iter().filter(move |table| table.name().as_bytes() == string))
+        .collect()
 }

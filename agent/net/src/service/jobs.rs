@@ -12,29 +12,29 @@ use blixard_model::unit::VmUnit;
 use super::Options;
 use crate::apply::address_conflicts::AddressConflicts;
 use crate::apply::background::Background;
-use crate::apply::conntrack::{Conntrack, Rules};
-use crate::apply::counters::Counters;
+use crate::apply::conntrack::{Conntrack, FlowRules};
+use crate::apply::counters::NftCounters;
 use crate::apply::dns::Dnsmasq;
 use crate::apply::mdns::{self, MdnsResponder};
 use crate::apply::nft::Tables;
 use crate::apply::open_connections::OpenConnections;
 use crate::apply::probes::Probes;
 use crate::apply::provider_routes::{ProviderRoutes, RouteUnits};
-use crate::apply::resolver::Resolver;
-use crate::plan::Plan;
+use crate::apply::resolver::DnsResolver;
+use crate::plan::NetworkPlan;
 use crate::plan::private::dns::DnsPlan;
-use crate::plan::ruleset::Table;
+use crate::plan::ruleset::NftTable;
 use crate::plan::services::stale_flows::Translations;
 
 pub struct Jobs {
     pub address_conflicts: Background<AddressConflicts>,
     pub dnsmasq: Background<Dnsmasq>,
     pub conntrack: Background<Conntrack>,
-    pub counters: Background<Counters>,
+    pub counters: Background<NftCounters>,
     pub open_connections: Background<OpenConnections>,
     pub probes: Background<Probes>,
     pub provider_routes: Background<ProviderRoutes<RouteUnits>>,
-    resolver: Background<Resolver>,
+    resolver: Background<DnsResolver>,
     mdns: Option<Background<MdnsResponder>>,
 }
 
@@ -44,11 +44,11 @@ impl Jobs {
             address_conflicts: Background::spawn(AddressConflicts, eventfd)?,
             dnsmasq: Background::spawn(Dnsmasq::new(run_dir), eventfd)?,
             conntrack: Background::spawn(Conntrack::default(), eventfd)?,
-            counters: Background::spawn(Counters::default(), eventfd)?,
+            counters: Background::spawn(NftCounters::default(), eventfd)?,
             open_connections: Background::spawn(OpenConnections::default(), eventfd)?,
             probes: Background::spawn(Probes::resume(previous.failed_probes.clone()), eventfd)?,
             provider_routes: Background::spawn(ProviderRoutes::resume(RouteUnits, &previous.provider_routes), eventfd)?,
-            resolver: Background::spawn(Resolver::default(), eventfd)?,
+            resolver: Background::spawn(DnsResolver::default(), eventfd)?,
             mdns: options.names.then(|| Background::spawn(MdnsResponder::default(), eventfd)).transpose()?,
         })
     }
@@ -64,18 +64,18 @@ impl Jobs {
         }
     }
 
-    pub fn remove_stale_flows(&self, plan: &Plan, report: Option<&ServiceReport>, tables: &Tables) {
-        self.conntrack.submit(Rules {
+    pub fn remove_stale_flows(&self, plan: &NetworkPlan, report: Option<&ServiceReport>, tables: &Tables) {
+        self.conntrack.submit(FlowRules {
             translations: Translations::of(plan),
             gateways: plan.directory.networks.values().map(|network| network.settings.subnet.gateway()).collect(),
             floating_addresses: report.map_or_default(|report| report.held.clone()),
-            writes: tables.writes(Table::Gateways) + tables.writes(Table::TranslatedServices),
+            writes: tables.writes(NftTable::Gateways) + tables.writes(NftTable::TranslatedServices),
         });
     }
 
     /// Has the provider route its addresses here, and probes the LAN for conflicts with the others. Both apply only to
     /// the addresses that the kernel has, because an expired one may have a new holder.
-    pub fn announce_addresses(&self, plan: &Plan, report: Option<&ServiceReport>) {
+    pub fn announce_addresses(&self, plan: &NetworkPlan, report: Option<&ServiceReport>) {
         let mut held = plan.services.floating_links.clone();
         held.retain(|ip, _| report.is_some_and(|report| report.held.contains(ip)));
         let (routed, on_lans): (BTreeMap<_, _>, _) =

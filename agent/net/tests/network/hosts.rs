@@ -8,13 +8,13 @@ use blixard_model::firewall::FirewallDirectory;
 use blixard_model::manifest::Protocol;
 use blixard_model::network::Directory;
 use blixard_model::unit::{UnitAddresses, VmUnit};
-use blixard_net::facts::Facts;
-use blixard_net::facts::links::{Address, Link};
-use blixard_net::facts::routes::Route;
+use blixard_net::facts::NetworkFacts;
+use blixard_net::facts::links::{LinkAddress, NetworkLink};
+use blixard_net::facts::routes::KernelRoute;
 use blixard_net::facts::routing_rules::{RoutingRule, Selector};
 use blixard_net::plan::services::Silent;
-use blixard_net::plan::services::leaving::Progress;
-use blixard_net::plan::{Plan, TapPlan};
+use blixard_net::plan::services::leaving::LeaveProgress;
+use blixard_net::plan::{NetworkPlan, TapPlan};
 use ipnet::Ipv4Net;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -24,10 +24,10 @@ pub const PROVIDER_ADDRESS: &str = "203.0.113.10";
 #[derive(Default)]
 pub struct Host {
     pub directory: Directory,
-    pub facts: Facts,
+    pub facts: NetworkFacts,
     pub ports: Vec<Port>,
     pub silent: Silent,
-    pub progress: Progress,
+    pub progress: LeaveProgress,
 }
 
 pub fn parse<T: DeserializeOwned>(value: Value) -> T {
@@ -40,8 +40,12 @@ impl Host {
         host.directory.host_addresses =
             parse(json!({"192.168.1.1": "alpha", "192.168.1.2": "beta", "fd00::2": "beta"}));
         host.directory.lan_ranges = parse(json!(["192.168.1.150-192.168.1.160/24", "fd00::100-fd00::1ff/64"]));
-        host.add_link("br0", Link { index: 10, reaches_lan: true, ..Link::default() }, &["192.168.1.1/24"]);
-        host.facts.links.routes.push(Route {
+        host.add_link(
+            "br0",
+            NetworkLink { index: 10, reaches_lan: true, ..NetworkLink::default() },
+            &["192.168.1.1/24"],
+        );
+        host.facts.links.routes.push(KernelRoute {
             link: "br0".to_owned(),
             is_private: false,
             destination: Ipv4Net::default(),
@@ -50,21 +54,30 @@ impl Host {
         host
     }
 
-    pub fn plan(&self) -> Plan {
-        Plan::new(self.directory.clone(), &self.facts, &self.silent, &self.progress)
+    pub fn plan(&self) -> NetworkPlan {
+        NetworkPlan::new(self.directory.clone(), &self.facts, &self.silent, &self.progress)
     }
 
     pub fn tap_plan(&self) -> TapPlan {
         TapPlan::new(&self.plan(), &self.facts, &self.ports)
     }
 
-    pub fn add_link(&mut self, name: &str, link: Link, addresses: &[&str]) {
+    pub fn add_link(&mut self, name: &str, link: NetworkLink, addresses: &[&str]) {
         let links = &mut self.facts.links;
         for address in addresses {
             let address: Ipv4Net = address.parse().unwrap();
             let is_private = link.group == GROUP;
-            links.addresses.push(Address { link: name.to_owned(), ip: address.addr(), prefix: address.prefix_len() });
-            links.routes.push(Route { link: name.to_owned(), is_private, destination: address.trunc(), gateway: None });
+            links.addresses.push(LinkAddress {
+                link: name.to_owned(),
+                ip: address.addr(),
+                prefix: address.prefix_len(),
+            });
+            links.routes.push(KernelRoute {
+                link: name.to_owned(),
+                is_private,
+                destination: address.trunc(),
+                gateway: None,
+            });
         }
         links.by_name.insert(name.to_owned(), link);
     }
@@ -135,15 +148,24 @@ pub fn private() -> Host {
         "replicas": [{"number": 0, "ip": "10.80.0.3", "is_ready": true, "has_address": true},
                      {"number": 1, "ip": "10.80.0.4", "is_ready": true, "has_address": true}],
     }}));
-    let own =
-        Link { group: GROUP, is_up: true, mtu: 1370, mac: Some("06:b1:78:00:00:00".to_owned()), ..Link::default() };
-    host.add_link("blixard0", Link { index: 11, mtu: 1420, ..own.clone() }, &["169.254.74.1/24"]);
-    host.add_link("bx-front", Link { index: 12, ..own.clone() }, &["10.80.0.254/24", "10.80.0.1/32", "10.80.0.190/24"]);
-    host.add_link("bx-back", Link { index: 13, ..own.clone() }, &["10.81.0.254/24", "10.81.0.1/32"]);
-    host.add_link("bxv675840", Link { index: 14, master: Some(12), ..own.clone() }, &[]);
-    host.add_link("bxv676096", Link { index: 15, master: Some(13), ..own }, &[]);
+    let own = NetworkLink {
+        group: GROUP,
+        is_up: true,
+        mtu: 1370,
+        mac: Some("06:b1:78:00:00:00".to_owned()),
+        ..NetworkLink::default()
+    };
+    host.add_link("blixard0", NetworkLink { index: 11, mtu: 1420, ..own.clone() }, &["169.254.74.1/24"]);
+    host.add_link(
+        "bx-front",
+        NetworkLink { index: 12, ..own.clone() },
+        &["10.80.0.254/24", "10.80.0.1/32", "10.80.0.190/24"],
+    );
+    host.add_link("bx-back", NetworkLink { index: 13, ..own.clone() }, &["10.81.0.254/24", "10.81.0.1/32"]);
+    host.add_link("bxv675840", NetworkLink { index: 14, master: Some(12), ..own.clone() }, &[]);
+    host.add_link("bxv676096", NetworkLink { index: 15, master: Some(13), ..own }, &[]);
     let second = Ipv4Addr::new(192, 168, 5, 1);
-    host.add_link("br1", Link { index: 16, reaches_lan: true, ..Link::default() }, &["192.168.5.1/24"]);
+    host.add_link("br1", NetworkLink { index: 16, reaches_lan: true, ..NetworkLink::default() }, &["192.168.5.1/24"]);
     host.facts.listeners.insert((Protocol::Tcp, 8443), [second].into());
     let selector = Selector::Source(second.into());
     host.facts.routing_rules.push(RoutingRule { priority: 100, selector, lookup: "table 5".to_owned() });

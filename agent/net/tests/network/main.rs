@@ -12,7 +12,7 @@ use std::path::Path;
 use blixard_host::net::guests::Segment;
 use blixard_host::net::user_networks::UserNetwork;
 use blixard_net::plan::loopback;
-use blixard_net::plan::ruleset::Table;
+use blixard_net::plan::ruleset::NftTable;
 use hosts::{Host, parse};
 use serde_json::json;
 
@@ -20,8 +20,8 @@ use serde_json::json;
 fn tables(host: &Host) -> Vec<String> {
     let taps = host.tap_plan();
     let mut rulesets = host.plan().rulesets;
-    rulesets.extend([(Table::AntiSpoofing, taps.anti_spoofing), (Table::TapFirewalls, taps.firewalls)]);
-    rulesets.insert(Table::LoginPorts, taps.login_ports);
+    rulesets.extend([(NftTable::AntiSpoofing, taps.anti_spoofing), (NftTable::TapFirewalls, taps.firewalls)]);
+    rulesets.insert(NftTable::LoginPorts, taps.login_ports);
     rulesets.retain(|_, ruleset| !ruleset.is_empty());
     rulesets.iter().map(|(table, ruleset)| ruleset.transaction(*table)).collect()
 }
@@ -47,7 +47,7 @@ fn the_rules_of_typical_hosts_are_the_reviewed_ones() {
     assert_rules(&tables(&hosts::private()), "private.nft");
     assert_rules(&tables(&hosts::public()), "public.nft");
     assert_rules(&tables(&hosts::firewalls()), "firewalls.nft");
-    assert_rules(&[hosts::logins().tap_plan().login_ports.transaction(Table::LoginPorts)], "logins.nft");
+    assert_rules(&[hosts::logins().tap_plan().login_ports.transaction(NftTable::LoginPorts)], "logins.nft");
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn the_rules_for_user_networking_are_the_reviewed_ones() {
         forwards: parse(json!(["127.0.0.1:5432", "[::1]:5432"])),
     };
     let ephemeral = 32_768..=60_999;
-    assert_rules(&[loopback::ruleset(&[network], &ephemeral).transaction(Table::Loopback)], "loopback.nft");
+    assert_rules(&[loopback::ruleset(&[network], &ephemeral).transaction(NftTable::Loopback)], "loopback.nft");
     assert!(loopback::ruleset(&[], &ephemeral).is_empty());
 }
 

@@ -1,6 +1,6 @@
 //! The links, names and leases of private networks.
 
-use blixard_net::facts::links::Link;
+use blixard_net::facts::links::NetworkLink;
 use blixard_net::plan::private::dns::{DnsFailure, EndedLease};
 use serde_json::json;
 
@@ -44,7 +44,7 @@ fn a_vms_name_stands_for_its_service_or_else_for_its_replicas() {
 #[test]
 fn only_a_new_network_is_refused_for_a_conflict_and_only_own_links_are_removed() {
     let mut host = hosts::private();
-    host.add_link("bx-vpn", Link::default(), &["10.81.7.1/16"]);
+    host.add_link("bx-vpn", NetworkLink::default(), &["10.81.7.1/16"]);
     assert_eq!(host.plan().refused.len(), 0);
     host.remove_link("bx-back");
     let plan = host.plan();

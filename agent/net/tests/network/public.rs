@@ -7,10 +7,10 @@ use blixard_host::net::exchange::ServiceFault;
 use blixard_host::net::link::FLOATING_LABEL;
 use blixard_model::manifest::Protocol;
 use blixard_model::service::Backends;
-use blixard_net::facts::links::Link;
+use blixard_net::facts::links::NetworkLink;
 use blixard_net::facts::routing_rules::{RoutingRule, Selector};
-use blixard_net::plan::ruleset::Table;
-use blixard_net::plan::services::leaving::Phase;
+use blixard_net::plan::ruleset::NftTable;
+use blixard_net::plan::services::leaving::LeavePhase;
 use blixard_net::plan::services::stale_flows::{Flows, Translations};
 use serde_json::json;
 
@@ -25,7 +25,7 @@ fn service<'a>(host: &'a mut Host, vm: &str) -> &'a mut Backends {
 /// Returns what the first rule that starts with `matching` does.
 fn action(host: &Host, matching: &str) -> String {
     let rulesets = host.plan().rulesets;
-    let rules = [Table::TranslatedServices, Table::Gateways].map(|table| rulesets[&table].to_string()).concat();
+    let rules = [NftTable::TranslatedServices, NftTable::Gateways].map(|table| rulesets[&table].to_string()).concat();
     rules.lines().find_map(|rule| rule.trim().strip_prefix(matching)).expect(&rules).trim().to_owned()
 }
 
@@ -91,7 +91,7 @@ fn a_vm_sends_nothing_until_its_host_holds_its_outbound_address() {
 /// Returns a host that must release the address of `web`, whose local replica is leaving.
 fn handing_over() -> Host {
     let mut host = hosts::public();
-    host.add_link(FLOATING_LABEL, Link::default(), &["192.168.1.80/32"]);
+    host.add_link(FLOATING_LABEL, NetworkLink::default(), &["192.168.1.80/32"]);
     service(&mut host, "web").replicas[0].is_ready = false;
     let services = &mut host.directory.services;
     services.holdings = parse(json!({"192.168.1.80": {"node": 1, "attempt": 8, "lease": null, "is_releasing": true}}));
@@ -103,7 +103,7 @@ fn handing_over() -> Host {
 fn a_handover_accepts_new_clients_only_while_it_is_serving() {
     let mut host = handing_over();
     assert_eq!(action(&host, "ip daddr { 192.168.1.80 } meta l4proto tcp"), "drop");
-    host.progress.phases.insert(parse(json!(8)), Phase::Serving);
+    host.progress.phases.insert(parse(json!(8)), LeavePhase::Serving);
     assert!(action(&host, "ip daddr 192.168.1.80 tcp dport 80").ends_with("{ 0 : 10.80.0.3 } : 80"));
 }
 
@@ -133,7 +133,7 @@ fn a_firewall_treats_the_holders_floating_address_like_its_own() {
         let rule = json!({"declared": {"peers": ["@hosts"], "tcp": [80]}, "addresses": [[allowed, allowed]]});
         let policy = json!({"rules": {"Inbound": [rule]}, "declared_addresses": [], "translated": ["10.80.0.3"]});
         host.directory.firewalls.policies = parse(json!({"web": policy}));
-        let rules = host.plan().rulesets[&Table::TranslatedFirewalls].to_string();
+        let rules = host.plan().rulesets[&NftTable::TranslatedFirewalls].to_string();
         assert_eq!(rules.contains("192.168.1.80"), passes, "{rules}");
     }
 }
@@ -148,7 +148,7 @@ fn a_returning_default_route_cannot_bypass_the_outbound_address() {
 #[test]
 fn a_vm_is_routed_by_the_rules_of_its_outbound_address() {
     let mut host = hosts::public();
-    host.add_link(FLOATING_LABEL, Link::default(), &[&format!("{PROVIDER_ADDRESS}/32")]);
+    host.add_link(FLOATING_LABEL, NetworkLink::default(), &[&format!("{PROVIDER_ADDRESS}/32")]);
     let selector = Selector::Source(format!("{PROVIDER_ADDRESS}/32").parse().unwrap());
     host.facts.routing_rules = vec![RoutingRule { priority: 100, selector, lookup: "table 6".to_owned() }];
     assert!(action(&host, "ip saddr 10.80.0.2 ct direction original").ends_with("meta mark set 0x74250001"));

@@ -6,7 +6,7 @@ use blixard_host::net::exchange::ServiceFault;
 use blixard_model::manifest::{Protocol, PublishedPort};
 use blixard_model::service::Backends;
 use blixard_net::facts::routing_rules::{RoutingRule, Selector};
-use blixard_net::plan::ruleset::Table;
+use blixard_net::plan::ruleset::NftTable;
 use blixard_net::plan::services::LocalService;
 use blixard_net::plan::services::stale_flows::{Flows, Translations};
 use serde_json::json;
@@ -155,7 +155,7 @@ fn a_host_without_the_checks_of_firewalls_translates_only_to_vms_without_one() {
     let translates = [hosts::firewalls(), hosts::private()].map(|host| {
         let mut plan = host.plan();
         plan.refuse_unchecked();
-        plan.rulesets[&Table::TranslatedServices].to_string().contains("dnat to")
+        plan.rulesets[&NftTable::TranslatedServices].to_string().contains("dnat to")
     });
     assert_eq!(translates, [false, true]);
 }

@@ -12,13 +12,13 @@ use std::sync::Arc;
 use blixard_cluster::pki::{Authority, generate_cluster_id};
 use blixard_host::account::AccountIds;
 use blixard_host::hypervisor::qmp::Monitor;
-use blixard_host::relay::{OrdersFile, Request, statuses, write_line};
+use blixard_host::relay::{ControlRequest, OrdersFile, statuses, write_line};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::VolumeDir;
-use blixard_model::replication::{CopyMode, CopyReport, CopyState, Order, PrimaryOrder, StandbyOrder};
+use blixard_model::replication::{CopyMode, CopyReport, CopyState, PrimaryOrder, ReplicationOrder, StandbyOrder};
 use blixard_model::types::{Attempt, Generation, Hash, InstanceId, NodeId};
 use blixard_relay::qemu::{Activity, Hypervisors, MirrorError, attach};
-use blixard_relay::{Relay, STALL_TIMEOUT, Settings};
+use blixard_relay::{Relay, RelaySettings, STALL_TIMEOUT};
 use blixard_testkit::address::free_address;
 use tempfile::TempDir;
 
@@ -61,7 +61,7 @@ pub fn run_relay(listen: SocketAddr) {
     let gid = rustix::process::getgid().as_raw();
     let owner = AccountIds { uid, gid, groups: Vec::new() };
     let hypervisors = Arc::new(Hypervisor(volumes.path(INSTANCE)));
-    let settings = Settings {
+    let settings = RelaySettings {
         run_dir,
         volumes,
         owner,
@@ -92,11 +92,11 @@ impl Host {
         let mut command = Command::new(std::env::current_exe().expect("this is Linux"));
         let mut relay = Process::start(command.current_dir(&directory).args(["--relay", &address.to_string()]));
         let watcher = relay.wait_for(|| UnixStream::connect(run_dir.relay_socket()).ok());
-        write_line(&watcher, &Request::Watch).expect("the relay is running");
+        write_line(&watcher, &ControlRequest::Watch).expect("the relay is running");
         Self { relay, watcher, address, directory }
     }
 
-    fn order(&self, order: Order) {
+    fn order(&self, order: ReplicationOrder) {
         let file =
             OrdersFile { boot: Hash::of(b"a boot"), orders: [(instance(), order)].into(), migrations: [].into() };
         run_dir::write(&RunDir::new(self.directory.path()).relay_orders(), &file).expect("the directory is writable");
@@ -153,7 +153,7 @@ impl Pair {
         let attempt = self.attempt;
         let mode = self.mode;
         let is_placed = self.guest.is_some();
-        self.standby.order(Order::Standby(StandbyOrder {
+        self.standby.order(ReplicationOrder::Standby(StandbyOrder {
             attempt,
             copy,
             mode,
@@ -163,7 +163,7 @@ impl Pair {
             base: None,
             continues: None,
         }));
-        self.primary.order(Order::Primary(PrimaryOrder {
+        self.primary.order(ReplicationOrder::Primary(PrimaryOrder {
             attempt,
             copy,
             standby: NodeId(2),

@@ -20,12 +20,12 @@ const DISKS: [&str; 2] = [saved_files::DISK, LOGIN_KEY_FILE];
 
 /// The content of each file that exists.
 #[derive(Serialize, Deserialize)]
-pub struct Attachments {
+pub struct AttachedFiles {
     run_files: Vec<Option<Vec<u8>>>,
     disks: Vec<Option<Vec<u8>>>,
 }
 
-impl Attachments {
+impl AttachedFiles {
     /// Reads the files of a paused guest.
     pub fn read(run_dir: &RunDir, instance: &InstanceId, directory: &Path) -> io::Result<Self> {
         let read_disk =
@@ -79,7 +79,7 @@ mod tests {
         for (content, path) in (b'a'..).zip(paths.iter().chain(&disks)) {
             run_dir::write_bytes(&directory.path().join(path), &[content]).unwrap();
         }
-        let files = Attachments::read(&RunDir::new(directory.path()), &"db-0".parse().unwrap(), directory.path());
+        let files = AttachedFiles::read(&RunDir::new(directory.path()), &"db-0".parse().unwrap(), directory.path());
         // A released relay ignores the seventh file, which is missing here.
         let released = b"\x07\x01\x01a\x01\x01b\x01\x01c\x01\x01d\x01\x01e\x01\x01f\x00\x02\x01\x01g\x01\x01h";
         assert_eq!(postcard::to_vec(&files.unwrap()).unwrap(), released);

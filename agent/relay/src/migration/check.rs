@@ -14,7 +14,7 @@ use blixard_host::runner::script::qemu::MIN_QEMU_VERSION;
 use blixard_host::shared_storage::SharedStorage;
 use blixard_host::shell::word;
 use blixard_host::{relay, run_dir};
-use blixard_model::migration::{Failure, Order};
+use blixard_model::migration::{MigrationFailure, MigrationOrder};
 use serde_json::json;
 
 use super::qemu::{Info, cpu_features};
@@ -26,12 +26,12 @@ const FAILED_DISK_TIMEOUT: Duration = PROBE_INTERVAL.saturating_add(Duration::fr
 
 impl Migrator {
     /// Returns the hypervisor's process and what its target must match, if the guest can migrate.
-    pub(super) fn check(&self, order: &Order) -> Result<(i32, GuestProfile), Failure> {
+    pub(super) fn check(&self, order: &MigrationOrder) -> Result<(i32, GuestProfile), MigrationFailure> {
         self.check_volumes(order)?;
 
-        let pid = self.qemu().ok_or_else(|| Failure::Error("the guest is not running".to_owned()))?;
+        let pid = self.qemu().ok_or_else(|| MigrationFailure::Error("the guest is not running".to_owned()))?;
         if self.run_dir().vm_awaits_mirror(&self.instance).exists() {
-            return Err(Failure::Error("the guest has not started yet".to_owned()));
+            return Err(MigrationFailure::Error("the guest has not started yet".to_owned()));
         }
         let Some(booted) = self.run_dir().vm_booted(&self.instance).read().map_err(failed)? else {
             return Err(unsupported("the runner that the guest has booted is not recorded\nhint: restart the VM once"));
@@ -47,7 +47,7 @@ impl Migrator {
     }
 
     /// Checks that the volumes are not damaged, and that their file system works if they are copied.
-    fn check_volumes(&self, order: &Order) -> Result<(), Failure> {
+    fn check_volumes(&self, order: &MigrationOrder) -> Result<(), MigrationFailure> {
         if order.copy.is_some()
             && let Condition::Failed(cause) = probe(&self.directory(), 0)
         {
@@ -70,7 +70,12 @@ impl Migrator {
     }
 
     /// Checks that every writable disk follows the guest, either as a copy or on shared storage.
-    fn check_writable_disks(&self, order: &Order, runner: &Runner, monitor: &mut Monitor) -> Result<(), Failure> {
+    fn check_writable_disks(
+        &self,
+        order: &MigrationOrder,
+        runner: &Runner,
+        monitor: &mut Monitor,
+    ) -> Result<(), MigrationFailure> {
         let storage = SharedStorage::of_runner(runner).map_err(failed)?;
         let directory = self.directory();
 
@@ -90,7 +95,7 @@ impl Migrator {
     }
 
     /// Checks that every read-only disk is still the file with which the guest has started.
-    fn check_read_only_disks(&self, monitor: &mut Monitor) -> Result<(), Failure> {
+    fn check_read_only_disks(&self, monitor: &mut Monitor) -> Result<(), MigrationFailure> {
         let files: BootFiles = self.run_dir().vm_boot_files(&self.instance).read().map_err(failed)?.unwrap_or_default();
         let read_only = drives::read_only_images(monitor).map_err(failed)?;
         if let Some(image) = read_only.iter().find(|image| files.is_replaced(image)) {
@@ -109,7 +114,7 @@ impl Migrator {
 }
 
 /// Checks that QEMU is recent enough, and reports nothing that blocks a migration.
-fn check_qemu(monitor: &mut Monitor) -> Result<(), Failure> {
+fn check_qemu(monitor: &mut Monitor) -> Result<(), MigrationFailure> {
     let version = monitor.execute("query-version", &json!({})).map_err(failed)?;
     if version["qemu"]["major"].as_u64() < Some(MIN_QEMU_VERSION) {
         return Err(unsupported(&format!("its QEMU is older than version {MIN_QEMU_VERSION}\nhint: update the VM")));
@@ -122,6 +127,6 @@ fn check_qemu(monitor: &mut Monitor) -> Result<(), Failure> {
     Ok(())
 }
 
-fn unsupported(why: &str) -> Failure {
-    Failure::Unsupported(sanitise(why))
+fn unsupported(why: &str) -> MigrationFailure {
+    MigrationFailure::Unsupported(sanitise(why))
 }

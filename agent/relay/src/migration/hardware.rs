@@ -8,7 +8,7 @@ use blixard_host::runner::Runner;
 use blixard_host::shared_storage::SharedStorage;
 use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
-use blixard_model::migration::{Failure, Order};
+use blixard_model::migration::{MigrationFailure, MigrationOrder};
 use serde::{Deserialize, Serialize};
 
 use super::wire::{CpuFeatures, GuestProfile};
@@ -17,10 +17,10 @@ use super::{Migrator, cpu_flags, digests, failed, failed_with, qemu};
 /// Maximum number of CPU flags that a message names.
 const MAX_NAMED_FLAGS: usize = 4;
 
-/// The payload of [`super::wire::Hello`], as JSON.
+/// The payload of [`super::wire::MigrationHello`], as JSON.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Hardware {
+pub struct GuestHardware {
     /// The width of the CPU's physical addresses, by which QEMU also places the PCI window. Known only on x86.
     address_bits: Option<u64>,
     /// The digests of the read-only disks, by their paths.
@@ -29,8 +29,13 @@ pub struct Hardware {
 
 impl Migrator {
     /// Describes the hardware of the process `pid`. Returns `None` if the order has changed before that.
-    pub(super) fn hardware(&self, order: &Order, pid: i32, guest: &GuestProfile) -> Result<Option<Hardware>, Failure> {
-        let mut hardware = Hardware::default();
+    pub(super) fn hardware(
+        &self,
+        order: &MigrationOrder,
+        pid: i32,
+        guest: &GuestProfile,
+    ) -> Result<Option<GuestHardware>, MigrationFailure> {
+        let mut hardware = GuestHardware::default();
         let mut monitor = self.monitor(pid)?;
         if !guest.cpu.is_empty() {
             hardware.address_bits = qemu::address_bits(&mut monitor).map_err(failed)?;
@@ -62,14 +67,14 @@ impl Migrator {
     }
 }
 
-impl Hardware {
+impl GuestHardware {
     /// Omits the only disk for which an equivalent runner may have another path. QEMU sends the firmware with the memory.
     pub(super) fn omit_replaced_firmware(&mut self, target: &Self) {
         self.disks.retain(|path, _| target.disks.contains_key(path));
     }
 
     /// Checks that the `target` has the same disks and address width as this source.
-    pub(super) fn check_target(&self, target: &Self) -> Result<(), Failure> {
+    pub(super) fn check_target(&self, target: &Self) -> Result<(), MigrationFailure> {
         if let Some((own, other)) = self.address_bits.zip(target.address_bits).filter(|(own, other)| own != other) {
             return Err(failed_with(&format!(
                 "the guest's physical addresses have {own} bits, but would have {other} on the target\n\
@@ -89,7 +94,7 @@ impl Hardware {
 }
 
 /// Checks that the `target` has all CPU features of the `source`.
-pub(super) fn check_cpu(source: &CpuFeatures, target: &CpuFeatures) -> Result<(), Failure> {
+pub(super) fn check_cpu(source: &CpuFeatures, target: &CpuFeatures) -> Result<(), MigrationFailure> {
     let missing = source.iter().find_map(|(word, bits)| {
         let missing = bits & !target.get(word).unwrap_or(&0);
         (missing != 0).then(|| format!("CPUID {word}, bits {missing:#x}"))

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use blixard_host::hypervisor::holds::{Hold, Holds};
 use blixard_host::hypervisor::qmp::{Monitor, MonitorError};
-use blixard_host::migration::Progress;
+use blixard_host::migration::MigrationProgress;
 use serde_json::{Value, json};
 
 use super::wire::CpuFeatures;
@@ -55,10 +55,10 @@ impl Info {
         Duration::from_millis(self.0["downtime"].as_u64().unwrap_or(0))
     }
 
-    pub fn progress(&self) -> Option<Progress> {
+    pub fn progress(&self) -> Option<MigrationProgress> {
         let ram = &self.0["ram"];
         let throttle = self.0["cpu-throttle-percentage"].as_u64();
-        Some(Progress {
+        Some(MigrationProgress {
             remaining_bytes: ram["remaining"].as_u64()?,
             total_bytes: ram["total"].as_u64()?,
             sent_bytes: ram["transferred"].as_u64()?,
@@ -120,7 +120,7 @@ pub fn send(monitor: &mut Monitor, stream: OwnedFd, max_pause_ms: u16, bandwidth
 ///
 /// # Errors
 /// The monitor does not respond or refuses.
-pub fn follow(monitor: &mut Monitor, max_pause_ms: u16) -> Result<Option<Progress>, MonitorError> {
+pub fn follow(monitor: &mut Monitor, max_pause_ms: u16) -> Result<Option<MigrationProgress>, MonitorError> {
     let info = Info::query(monitor)?;
     if info.is_in_progress() && info.0["ram"]["dirty-sync-count"].as_u64() > Some(INITIAL_PASSES) {
         monitor.execute("migrate-set-parameters", &json!({ "downtime-limit": max_pause_ms }))?;

@@ -8,21 +8,21 @@ use std::time::{Duration, Instant};
 
 use blixard_host::hypervisor::holds::Holds;
 use blixard_host::hypervisor::qmp::Monitor;
-use blixard_host::migration::{MigrationHold, Progress, held_for};
+use blixard_host::migration::{MigrationHold, MigrationProgress, held_for};
 use blixard_host::run_dir;
 use blixard_host::volumes::VolumesError;
 use blixard_host::volumes::lock::VolumeLock;
 use blixard_model::manifest::MigrationPolicy;
-use blixard_model::migration::{Failure, Order, Report, Step};
+use blixard_model::migration::{MigrationFailure, MigrationOrder, MigrationReport, MigrationStep};
 use blixard_model::types::{Address, BootTime, NodeId};
 use blixard_sys::{boot_time, error_chain};
 use serde_json::json;
 
-use super::attachments::Attachments;
-use super::hardware::Hardware;
+use super::attachments::AttachedFiles;
+use super::hardware::GuestHardware;
 use super::qemu::{self, Info, run_state};
 use super::stream::{Sender, lost, next_response, unexpected};
-use super::wire::{GuestProfile, Hello, Message, PROTOCOL};
+use super::wire::{GuestProfile, MigrationHello, MigrationMessage, PROTOCOL};
 use super::{Migrator, RETRY_DELAY, failed, failed_with, socket_pair};
 use crate::channel::Channel;
 
@@ -34,7 +34,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A connection that the target has accepted.
-pub(super) struct Link {
+pub(super) struct TargetLink {
     channel: Channel,
     /// One moment on this host's clock and on the target's. The latter is early by the network's latency.
     clocks: (BootTime, BootTime),
@@ -44,7 +44,7 @@ pub(super) struct Link {
 
 impl Migrator {
     /// Returns once the order has changed, or the migration has failed.
-    pub(super) fn send(&self, order: &Order, link: &mut Option<Link>) -> Result<(), Failure> {
+    pub(super) fn send(&self, order: &MigrationOrder, link: &mut Option<TargetLink>) -> Result<(), MigrationFailure> {
         // An earlier process may have confirmed the pause.
         if held_for(self.run_dir(), &self.instance).is_some() {
             return self.await_decision(order, None);
@@ -71,12 +71,12 @@ impl Migrator {
         }
     }
 
-    pub(super) fn release(&self, order: &Order) -> Option<Report> {
-        self.persist(order, || self.resume().map(|()| Report::Released))
+    pub(super) fn release(&self, order: &MigrationOrder) -> Option<MigrationReport> {
+        self.persist(order, || self.resume().map(|()| MigrationReport::Released))
     }
 
     /// Waits until no job uses the volumes. Returns `None` if the order has changed before that.
-    fn await_lock(&self, order: &Order) -> Result<Option<VolumeLock>, Failure> {
+    fn await_lock(&self, order: &MigrationOrder) -> Result<Option<VolumeLock>, MigrationFailure> {
         while self.has_order(order) {
             match self.settings().volumes.lock_instance(&self.instance) {
                 Err(VolumesError::Busy { .. }) => {
@@ -90,8 +90,12 @@ impl Migrator {
     }
 
     /// Sends the guest and confirms its pause. Returns `None` if the order has changed before that.
-    fn transfer<'a>(&self, order: &Order, link: &'a mut Option<Link>) -> Result<Option<&'a mut Channel>, Failure> {
-        let Step::Send { to, address, policy, bandwidth_mib } = &order.step else { return Ok(None) };
+    fn transfer<'a>(
+        &self,
+        order: &MigrationOrder,
+        link: &'a mut Option<TargetLink>,
+    ) -> Result<Option<&'a mut Channel>, MigrationFailure> {
+        let MigrationStep::Send { to, address, policy, bandwidth_mib } = &order.step else { return Ok(None) };
         let (pid, guest) = self.check(order)?;
         let Some(hardware) = self.hardware(order, pid, &guest)? else { return Ok(None) };
 
@@ -113,25 +117,25 @@ impl Migrator {
 
     fn connect(
         &self,
-        order: &Order,
+        order: &MigrationOrder,
         ordered_at: BootTime,
         to: NodeId,
         address: &Address,
         guest: GuestProfile,
-        hardware: &Hardware,
-    ) -> Result<Link, Failure> {
+        hardware: &GuestHardware,
+    ) -> Result<TargetLink, MigrationFailure> {
         let mut channel = Channel::connect(self.run_dir(), to, address, PROTOCOL).map_err(|error| {
             failed_with(&format!(
                 "cannot reach the target's relay at {address}: {}\nhint: check that its firewall admits this port",
                 error_chain(&error)
             ))
         })?;
-        let hello = Hello { instance: self.instance.clone(), attempt: order.attempt, guest };
+        let hello = MigrationHello { instance: self.instance.clone(), attempt: order.attempt, guest };
         channel.send(&hello, &serde_json::to_vec(hardware).map_err(failed)?);
         let deadline = Instant::now() + self.settings().stall_timeout;
         loop {
             if let Some(now) = next_response(&mut channel)? {
-                return Ok(Link { channel, clocks: (boot_time::now(), now), ordered_at });
+                return Ok(TargetLink { channel, clocks: (boot_time::now(), now), ordered_at });
             }
             let remaining = deadline.checked_duration_since(Instant::now());
             self.mailbox.wait([channel.poll_fd()], remaining.ok_or_else(|| lost(&io::ErrorKind::TimedOut.into()))?);
@@ -143,12 +147,12 @@ impl Migrator {
     /// The monitor is returned connected, to keep the pause short. Other clients get their turn at each query of the progress.
     fn stream(
         &self,
-        order: &Order,
+        order: &MigrationOrder,
         channel: &mut Channel,
         pid: i32,
         policy: MigrationPolicy,
         bandwidth_mib: NonZeroU32,
-    ) -> Result<Option<Monitor>, Failure> {
+    ) -> Result<Option<Monitor>, MigrationFailure> {
         // The status tells the next process that this one may have left the guest paused.
         self.publish(order, None, None);
 
@@ -163,7 +167,7 @@ impl Migrator {
         let mut query = None;
         while !sender.step()? {
             if began.elapsed().as_secs() >= policy.timeout_seconds().into() {
-                return Err(Failure::NotConverged(policy.timeout_seconds()));
+                return Err(MigrationFailure::NotConverged(policy.timeout_seconds()));
             }
 
             if query.is_none() && queried_at.elapsed() >= PROGRESS_INTERVAL {
@@ -198,7 +202,11 @@ impl Migrator {
     }
 
     /// Uses another thread, because QEMU does not serve its monitor while it waits to write the end of the stream.
-    fn query_progress(&self, pid: i32, policy: MigrationPolicy) -> Receiver<Option<(Monitor, Option<Progress>)>> {
+    fn query_progress(
+        &self,
+        pid: i32,
+        policy: MigrationPolicy,
+    ) -> Receiver<Option<(Monitor, Option<MigrationProgress>)>> {
         let hypervisors = Arc::clone(&self.settings().hypervisors);
         let instance = self.instance.clone();
         self.mailbox.spawn(move || {
@@ -209,11 +217,16 @@ impl Migrator {
     }
 
     /// Puts the instance on hold, and tells the target so, if QEMU has completed the migration.
-    fn confirm_pause(&self, order: &Order, link: &mut Link, mut monitor: Monitor) -> Result<(), Failure> {
+    fn confirm_pause(
+        &self,
+        order: &MigrationOrder,
+        link: &mut TargetLink,
+        mut monitor: Monitor,
+    ) -> Result<(), MigrationFailure> {
         let ended_at = boot_time::now();
         let confirmed = run_dir::read(&self.run_dir().relay_quorum()).unwrap_or_default().unwrap_or_default();
         if link.ordered_at.max(confirmed).until(ended_at) > QUORUM_TIMEOUT {
-            return Err(Failure::NoQuorum);
+            return Err(MigrationFailure::NoQuorum);
         }
         // A launcher that has missed the hold runs only after this QEMU has exited, which the next step would show.
         self.run_dir().vm_hold(&self.instance).write(&MigrationHold::Sent(order.attempt)).map_err(failed)?;
@@ -222,21 +235,25 @@ impl Migrator {
             let why = info.error().unwrap_or("another client of its monitor has interfered");
             return Err(failed_with(&format!("QEMU has not completed the migration: {why}")));
         }
-        let attachments = Attachments::read(self.run_dir(), &self.instance, &self.directory()).map_err(failed)?;
+        let attachments = AttachedFiles::read(self.run_dir(), &self.instance, &self.directory()).map_err(failed)?;
         let (own, target) = link.clocks;
         let paused_at = target.after(own.until(ended_at).saturating_sub(info.downtime()));
-        link.channel.send(&Message::End(paused_at), &postcard::to_vec(&attachments).map_err(failed)?);
+        link.channel.send(&MigrationMessage::End(paused_at), &postcard::to_vec(&attachments).map_err(failed)?);
         Ok(())
     }
 
     /// Waits for the handover. The instance stays on hold after a failure, until the cluster has recorded that.
-    fn await_decision(&self, order: &Order, mut channel: Option<&mut Channel>) -> Result<(), Failure> {
+    fn await_decision(
+        &self,
+        order: &MigrationOrder,
+        mut channel: Option<&mut Channel>,
+    ) -> Result<(), MigrationFailure> {
         let deadline = Instant::now() + self.settings().stall_timeout;
         while self.has_order(order) {
             if channel.as_deref_mut().map(next_response).transpose()?.flatten().is_some() {
                 return Err(unexpected());
             }
-            let remaining = deadline.checked_duration_since(Instant::now()).ok_or(Failure::TimedOut)?;
+            let remaining = deadline.checked_duration_since(Instant::now()).ok_or(MigrationFailure::TimedOut)?;
             self.mailbox.wait(channel.as_deref().map(Channel::poll_fd), remaining);
         }
         Ok(())
@@ -253,19 +270,19 @@ impl Migrator {
         }
     }
 
-    fn resume(&self) -> Result<(), Failure> {
+    fn resume(&self) -> Result<(), MigrationFailure> {
         self.resume_guest()?;
         run_dir::remove(&self.run_dir().vm_hold(&self.instance)).map_err(failed)
     }
 
     /// Ends QEMU's migration, and resumes the guest if that has paused it.
-    fn resume_guest(&self) -> Result<(), Failure> {
+    fn resume_guest(&self) -> Result<(), MigrationFailure> {
         if let Some(pid) = self.qemu() {
             let mut monitor = self.monitor(pid)?;
             let began = Instant::now();
             while Info::query(&mut monitor).map_err(failed)?.is_in_progress() {
                 if began.elapsed() > CANCEL_TIMEOUT {
-                    return Err(Failure::TimedOut);
+                    return Err(MigrationFailure::TimedOut);
                 }
                 monitor.execute("migrate_cancel", &json!({})).map_err(failed)?;
                 std::thread::sleep(CANCEL_POLL_INTERVAL);

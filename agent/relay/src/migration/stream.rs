@@ -4,11 +4,11 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use blixard_model::migration::Failure;
+use blixard_model::migration::MigrationFailure;
 use blixard_model::types::BootTime;
 use rustix::event::{PollFd, PollFlags};
 
-use super::wire::{Message, Response};
+use super::wire::{MigrationMessage, MigrationResponse};
 use super::{failed, failed_with, sanitise};
 use crate::channel::Channel;
 
@@ -25,7 +25,7 @@ pub struct Sender<'a> {
 }
 
 impl<'a> Sender<'a> {
-    pub fn new(channel: &'a mut Channel, qemu: UnixStream, stall_timeout: Duration) -> Result<Self, Failure> {
+    pub fn new(channel: &'a mut Channel, qemu: UnixStream, stall_timeout: Duration) -> Result<Self, MigrationFailure> {
         qemu.set_nonblocking(true).map_err(failed)?;
         Ok(Self { channel, qemu, buffer: vec![0; BUFFER_BYTES], stall_timeout, moved_at: Instant::now() })
     }
@@ -36,7 +36,7 @@ impl<'a> Sender<'a> {
     }
 
     /// Passes on what QEMU has written. Returns whether it has ended the stream.
-    pub fn step(&mut self) -> Result<bool, Failure> {
+    pub fn step(&mut self) -> Result<bool, MigrationFailure> {
         if next_response(self.channel)?.is_some() {
             return Err(unexpected());
         }
@@ -47,7 +47,7 @@ impl<'a> Sender<'a> {
         self.moved_at = Instant::now();
         match self.qemu.read(&mut self.buffer) {
             Ok(0) => return Ok(true),
-            Ok(bytes) => self.channel.send(&Message::Stream, &self.buffer[..bytes]),
+            Ok(bytes) => self.channel.send(&MigrationMessage::Stream, &self.buffer[..bytes]),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(failed(error)),
         }
@@ -56,38 +56,42 @@ impl<'a> Sender<'a> {
 }
 
 /// Sends what is queued, and returns the target's time if its welcome has arrived.
-pub fn next_response(channel: &mut Channel) -> Result<Option<BootTime>, Failure> {
+pub fn next_response(channel: &mut Channel) -> Result<Option<BootTime>, MigrationFailure> {
     // The reason why the target has closed the connection is more useful than the failure to send.
     let received = channel.receive();
     let flushed = channel.flush();
     match channel.next().map_err(|error| lost(&error))? {
-        Some((Response::Welcome(now), _)) => Ok(Some(now)),
-        Some((Response::Failed(Failure::Unsupported(why)), _)) => Err(Failure::Unsupported(sanitise(&why))),
-        Some((Response::Failed(failure), _)) => Err(failed_with(&failure.to_string())),
+        Some((MigrationResponse::Welcome(now), _)) => Ok(Some(now)),
+        Some((MigrationResponse::Failed(MigrationFailure::Unsupported(why)), _)) => {
+            Err(MigrationFailure::Unsupported(sanitise(&why)))
+        }
+        Some((MigrationResponse::Failed(failure), _)) => Err(failed_with(&failure.to_string())),
         None => received.and(flushed).map(|()| None).map_err(|error| lost(&error)),
     }
 }
 
-/// Passes the messages that have arrived to the target's QEMU. Returns the content of [`Message::End`], once it is there.
-pub fn receive(channel: &mut Channel, mut qemu: &UnixStream) -> Result<Option<(BootTime, Vec<u8>)>, Failure> {
+/// Passes the messages that have arrived to the target's QEMU. Returns the content of [`MigrationMessage::End`], once it is there.
+pub fn receive(channel: &mut Channel, mut qemu: &UnixStream) -> Result<Option<(BootTime, Vec<u8>)>, MigrationFailure> {
     channel.receive().map_err(|error| lost(&error))?;
     while let Some((message, payload)) = channel.next().map_err(|error| lost(&error))? {
         match message {
-            Message::Stream => qemu.write_all(payload).map_err(|_| not_loaded())?,
-            Message::End(paused_at) => return Ok(Some((paused_at, payload.to_vec()))),
+            MigrationMessage::Stream => qemu.write_all(payload).map_err(|_| not_loaded())?,
+            MigrationMessage::End(paused_at) => return Ok(Some((paused_at, payload.to_vec()))),
         }
     }
     Ok(None)
 }
 
-pub fn not_loaded() -> Failure {
-    Failure::Error("QEMU on the target cannot load the guest\nhint: see `journalctl -u 'blixard-*@*'` there".to_owned())
+pub fn not_loaded() -> MigrationFailure {
+    MigrationFailure::Error(
+        "QEMU on the target cannot load the guest\nhint: see `journalctl -u 'blixard-*@*'` there".to_owned(),
+    )
 }
 
-pub fn lost(error: &io::Error) -> Failure {
+pub fn lost(error: &io::Error) -> MigrationFailure {
     failed_with(&format!("the connection between the hosts has failed: {error}"))
 }
 
-pub fn unexpected() -> Failure {
+pub fn unexpected() -> MigrationFailure {
     lost(&io::ErrorKind::InvalidData.into())
 }

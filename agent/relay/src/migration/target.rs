@@ -8,16 +8,16 @@ use blixard_host::hypervisor::holds::Holds;
 use blixard_host::hypervisor::qmp::Monitor;
 use blixard_host::migration::{MigrationHold, held_for};
 use blixard_host::run_dir;
-use blixard_model::migration::{Failure, Order, Report, Step};
+use blixard_model::migration::{MigrationFailure, MigrationOrder, MigrationReport, MigrationStep};
 use blixard_model::types::{Attempt, BootTime, NodeId};
 use blixard_sys::{boot_time, error_chain};
 
-use super::attachments::Attachments;
-use super::hardware::{Hardware, check_cpu};
+use super::attachments::AttachedFiles;
+use super::hardware::{GuestHardware, check_cpu};
 use super::qemu::{self, Info, cpu_features, run_state};
 use super::stream::{self, lost, not_loaded};
-use super::wire::{GuestProfile, Response};
-use super::{Incoming, Migrator, failed, socket_pair};
+use super::wire::{GuestProfile, MigrationResponse};
+use super::{IncomingSource, Migrator, failed, socket_pair};
 use crate::channel::Channel;
 use crate::primary::arrival;
 
@@ -59,7 +59,11 @@ impl Arrival {
 
 impl Migrator {
     /// Receives the guest. Returns once the order has changed, or the migration has failed.
-    pub(super) fn receive(&mut self, order: &Order, from: NodeId) -> Result<Option<Report>, Failure> {
+    pub(super) fn receive(
+        &mut self,
+        order: &MigrationOrder,
+        from: NodeId,
+    ) -> Result<Option<MigrationReport>, MigrationFailure> {
         let Some(Receiver { pid, guest, has_next_runner }) = self.await_hypervisor(order)? else { return Ok(None) };
         let Some(hardware) = self.hardware(order, pid, &guest)? else { return Ok(None) };
         let images = self.settings().volumes.standby_images(&self.instance);
@@ -69,7 +73,7 @@ impl Migrator {
         }
 
         let is_mirrored = self.mirror(order, pid)?;
-        self.publish(order, Some(Report::Ready), None);
+        self.publish(order, Some(MigrationReport::Ready), None);
 
         let Some(source) = self.await_source(order, from) else { return Ok(None) };
         let checked = check_source(&source, &guest, &hardware, has_next_runner);
@@ -79,7 +83,7 @@ impl Migrator {
             Ok(Some(loaded)) => loaded,
             Ok(None) => return Ok(None),
             Err(failure) => {
-                channel.send(&Response::Failed(failure.clone()), &[]);
+                channel.send(&MigrationResponse::Failed(failure.clone()), &[]);
                 _ = channel.flush();
 
                 // The source reports this failure, or its own, of which this one is only a consequence.
@@ -96,11 +100,11 @@ impl Migrator {
 
         self.arrival =
             Some(Arrival { attempt: order.attempt, paused_at, monitor: Some(monitor), _source: channel, is_mirrored });
-        Ok(Some(Report::Received))
+        Ok(Some(MigrationReport::Received))
     }
 
     /// Waits until the hypervisor of this migration responds.
-    fn await_hypervisor(&self, order: &Order) -> Result<Option<Receiver>, Failure> {
+    fn await_hypervisor(&self, order: &MigrationOrder) -> Result<Option<Receiver>, MigrationFailure> {
         while self.has_order(order) {
             let incoming = match MigrationHold::read(self.run_dir(), &self.instance).map_err(failed)? {
                 Some(MigrationHold::Incoming(incoming)) if incoming.attempt == order.attempt => Some(incoming),
@@ -116,7 +120,7 @@ impl Migrator {
             if run_state(&mut monitor).map_err(failed)? != "inmigrate"
                 || Info::query(&mut monitor).map_err(failed)?.has_begun()
             {
-                return Err(Failure::Error("the target's relay was restarted".to_owned()));
+                return Err(MigrationFailure::Error("the target's relay was restarted".to_owned()));
             }
             let guest = GuestProfile { booted: incoming.booted, cpu: cpu_features(&mut monitor).map_err(failed)? };
             return Ok(Some(Receiver { pid, guest, has_next_runner: incoming.next_runner.is_some() }));
@@ -125,7 +129,7 @@ impl Migrator {
     }
 
     /// Mirrors the hypervisor of a replicated VM. Returns false if its guest will need a resync instead.
-    fn mirror(&self, order: &Order, pid: i32) -> Result<bool, Failure> {
+    fn mirror(&self, order: &MigrationOrder, pid: i32) -> Result<bool, MigrationFailure> {
         let Some(copy) = order.copy else { return Ok(false) };
         if !self.shared.has_replica(&self.instance) {
             return Ok(false);
@@ -138,7 +142,7 @@ impl Migrator {
         Ok(false)
     }
 
-    fn await_source(&self, order: &Order, from: NodeId) -> Option<Incoming> {
+    fn await_source(&self, order: &MigrationOrder, from: NodeId) -> Option<IncomingSource> {
         while self.has_order(order) {
             let incoming = self.mailbox.lock().incoming.take();
             match incoming.filter(|incoming| (incoming.from, incoming.hello.attempt) == (from, order.attempt)) {
@@ -150,13 +154,18 @@ impl Migrator {
     }
 
     /// Makes the guest complete on this host. Returns when its source has paused it, or `None` if the order has changed.
-    fn load(&self, order: &Order, channel: &mut Channel, pid: i32) -> Result<Option<(BootTime, Monitor)>, Failure> {
+    fn load(
+        &self,
+        order: &MigrationOrder,
+        channel: &mut Channel,
+        pid: i32,
+    ) -> Result<Option<(BootTime, Monitor)>, MigrationFailure> {
         let (own, other) = socket_pair()?;
         let timeout = self.settings().stall_timeout;
         own.set_write_timeout(Some(timeout)).map_err(failed)?;
         let mut monitor = self.monitor(pid)?;
         qemu::receive(&mut monitor, other).map_err(failed)?;
-        channel.send(&Response::Welcome(boot_time::now()), &[]);
+        channel.send(&MigrationResponse::Welcome(boot_time::now()), &[]);
         channel.flush().map_err(|error| lost(&error))?;
 
         let (paused_at, attachments) = loop {
@@ -174,18 +183,18 @@ impl Migrator {
 
         // The instance's thread seals the copy while QEMU finishes loading the guest.
         let sealed = order.copy.map(|attempt| self.shared.seal(&self.instance, attempt));
-        let attachments: Attachments = postcard::from_bytes(&attachments).map_err(failed)?;
+        let attachments: AttachedFiles = postcard::from_bytes(&attachments).map_err(failed)?;
         attachments.write(self.run_dir(), &self.instance, &self.directory()).map_err(failed)?;
         await_loaded(&mut monitor, timeout)?;
         if let Some(sealed) = sealed {
-            sealed.recv_timeout(timeout).map_err(|_| Failure::CopyOutOfSync)?.map_err(failed)?;
+            sealed.recv_timeout(timeout).map_err(|_| MigrationFailure::CopyOutOfSync)?.map_err(failed)?;
         }
 
         Ok(Some((paused_at, monitor)))
     }
 
     /// Resumes the guest, and removes the hold once it could also restart.
-    pub(super) fn activate(&mut self, order: &Order) -> Option<Report> {
+    pub(super) fn activate(&mut self, order: &MigrationOrder) -> Option<MigrationReport> {
         let is_held = held_for(self.run_dir(), &self.instance) == Some(order.attempt);
         let arrival = self.arrival.as_mut().filter(|arrival| arrival.attempt == order.attempt);
         let (paused_at, mut monitor) = arrival.map(|arrival| (arrival.paused_at, arrival.monitor.take())).unzip();
@@ -193,7 +202,7 @@ impl Migrator {
         let resumed_at = if is_held { self.persist(order, resume)? } else { None };
         let pause = paused_at.zip(resumed_at).map(|(paused_at, resumed_at)| paused_at.until(resumed_at));
         self.note_pause(pause);
-        let installs = |current: Order| current.step == Step::Activate { is_installed: false };
+        let installs = |current: MigrationOrder| current.step == MigrationStep::Activate { is_installed: false };
         while self.order().is_some_and(installs) && self.has_order(order) {
             self.mailbox.wait([], TICK);
         }
@@ -201,11 +210,11 @@ impl Migrator {
             self.persist(order, || run_dir::remove(&self.run_dir().vm_hold(&self.instance)).map_err(failed))?;
         }
         let pause_ms = pause.map(|pause| u32::try_from(pause.as_micros().div_ceil(1000)).unwrap_or(u32::MAX));
-        self.has_order(order).then_some(Report::Activated { pause_ms })
+        self.has_order(order).then_some(MigrationReport::Activated { pause_ms })
     }
 
     /// Returns when the guest was resumed, or `None` if it has exited or a user had paused it.
-    fn resume_arrived(&self, monitor: Option<Monitor>) -> Result<Option<BootTime>, Failure> {
+    fn resume_arrived(&self, monitor: Option<Monitor>) -> Result<Option<BootTime>, MigrationFailure> {
         let connect = || self.qemu().map(|pid| self.monitor(pid));
         let Some(mut monitor) = monitor.map(Ok).or_else(connect).transpose()? else { return Ok(None) };
         let is_resumed = qemu::resume(Holds::of(self.run_dir(), &self.instance), &mut monitor).map_err(failed)?;
@@ -214,7 +223,7 @@ impl Migrator {
 }
 
 /// QEMU exits if the stream is invalid.
-fn await_loaded(monitor: &mut Monitor, timeout: Duration) -> Result<(), Failure> {
+fn await_loaded(monitor: &mut Monitor, timeout: Duration) -> Result<(), MigrationFailure> {
     let began = Instant::now();
     while !Info::query(monitor).map_err(|_| not_loaded())?.is_completed() {
         if began.elapsed() > timeout {
@@ -227,16 +236,16 @@ fn await_loaded(monitor: &mut Monitor, timeout: Duration) -> Result<(), Failure>
 
 /// Checks that this host's hypervisor is the `source`'s, with the same hardware and at least the same CPU features.
 fn check_source(
-    source: &Incoming,
+    source: &IncomingSource,
     guest: &GuestProfile,
-    hardware: &Hardware,
+    hardware: &GuestHardware,
     has_next_runner: bool,
-) -> Result<(), Failure> {
+) -> Result<(), MigrationFailure> {
     if source.hello.guest.booted != guest.booted {
-        return Err(Failure::Error("the guest has restarted".to_owned()));
+        return Err(MigrationFailure::Error("the guest has restarted".to_owned()));
     }
     let mut expected = match &source.hardware[..] {
-        [] => Hardware::default(),
+        [] => GuestHardware::default(),
         payload => serde_json::from_slice(payload).map_err(failed)?,
     };
     if has_next_runner {

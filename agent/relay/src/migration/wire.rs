@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_model::migration::Failure;
+use blixard_model::migration::MigrationFailure;
 use blixard_model::types::{Attempt, BootTime, InstanceId, StorePath};
 use serde::{Deserialize, Serialize};
 
@@ -22,23 +22,23 @@ pub struct GuestProfile {
 
 /// The first message of a connection. Its payload describes the hardware that the guest sees.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Hello {
+pub struct MigrationHello {
     pub instance: InstanceId,
     pub attempt: Attempt,
     pub guest: GuestProfile,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Response {
+pub enum MigrationResponse {
     /// The hypervisor is waiting for the stream. The time lets the source use the target's clock.
     Welcome(BootTime),
     /// The connection ends. This may arrive at any time.
-    Failed(Failure),
+    Failed(MigrationFailure),
 }
 
-/// The source's messages after [`Response::Welcome`].
+/// The source's messages after [`MigrationResponse::Welcome`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Message {
+pub enum MigrationMessage {
     /// The payload is the next part of QEMU's stream.
     Stream,
     /// The source is on hold, and has paused its guest at this time of the target's clock. The payload has the files

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use blixard_host::files::open_file;
-use blixard_model::migration::Order;
+use blixard_model::migration::MigrationOrder;
 use rustix::fs::OFlags;
 
 use super::{Migrator, RETRY_DELAY};
@@ -36,7 +36,7 @@ impl Writeback {
 
 impl Migrator {
     /// Starts syncing the files in `directory`. Returns once their backlog is on disk, or the order has changed.
-    pub(super) fn write_back(&self, order: &Order, directory: PathBuf) -> Writeback {
+    pub(super) fn write_back(&self, order: &MigrationOrder, directory: PathBuf) -> Writeback {
         let path = directory.clone();
         let caught_up = self.mailbox.spawn(move || catch_up(|| sync_files(&path)));
         while self.has_order(order) && caught_up.try_recv() == Err(TryRecvError::Empty) {

@@ -12,9 +12,9 @@ use blixard_model::replication::Guard;
 use blixard_model::types::{Attempt, Generation, InstanceId};
 use serde::{Deserialize, Serialize};
 
-use super::guest::{Mirrors, Tracking};
-use super::nbd::Server;
-use super::source::{Stamp, Surveyor};
+use super::guest::{ChangeTracking, Mirrors};
+use super::nbd::NbdServer;
+use super::source::{ImageStamp, Surveyor};
 use super::{Primary, Stored};
 use crate::mailbox::wait;
 use crate::qemu::{Activity, MirrorError};
@@ -47,7 +47,7 @@ pub fn mirror(shared: &Shared, instance: &InstanceId, pid: i32, attempt: Attempt
     let images = list(&settings.volumes.standby_images(instance)).map_err(ArrivalError::Listen)?;
     let sizes: Vec<_> = images.iter().map(|image| (image.name.clone(), image.bytes)).collect();
     let directory = settings.volumes.path(&instance.to_string());
-    let mut server = Server::bind(&directory, &settings.owner, images.clone()).map_err(ArrivalError::Listen)?;
+    let mut server = NbdServer::bind(&directory, &settings.owner, images.clone()).map_err(ArrivalError::Listen)?;
     let active = thread::scope(|scope| {
         let attaching = scope.spawn(|| settings.hypervisors.attach(instance, pid, &sizes));
         while !attaching.is_finished() {
@@ -90,7 +90,7 @@ pub fn record_installation(worker: &Worker, attempt: Attempt, since: Generation)
     let directory = settings.volumes.path(&worker.instance.to_string());
     let stamp = Surveyor::default()
         .survey(&settings.volumes, &worker.instance, since)
-        .and_then(|note| Stamp::of(&directory, &note))
+        .and_then(|note| ImageStamp::of(&directory, &note))
         .ok();
     let mut stored = Stored::new(since, Guard::Held(attempt));
     let arrival = run_dir::read::<Arrival>(&settings.run_dir.relay_arrival(&worker.instance))?;
@@ -111,7 +111,7 @@ impl Primary<'_> {
         if self.state.mirrors.is_none() {
             if !self.replicas.is_empty() && self.worker.has_handoff() && self.worker.activity() == Activity::Idle {
                 // The next resync or start reports an error.
-                _ = self.reopen(Tracking::Stopped);
+                _ = self.reopen(ChangeTracking::Stopped);
             }
             return;
         }

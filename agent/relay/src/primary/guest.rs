@@ -3,7 +3,7 @@
 //! | hypervisor | changes are seen by | a copy can become |
 //! | --- | --- | --- |
 //! | QEMU with mirror jobs | the NBD server | in sync |
-//! | none, and none may start | the files' [`Stamp`] | in sync |
+//! | none, and none may start | the files' [`ImageStamp`] | in sync |
 //! | any other | nothing | precopied |
 
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use blixard_host::hypervisor::holds::{self, Holds};
 use blixard_host::migration::MigrationHold;
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::note::Note;
-use blixard_host::volumes::watch::Event;
+use blixard_host::volumes::watch::WatchEvent;
 use blixard_model::replication::Guard;
 use blixard_model::types::InstanceId;
 use blixard_sys::error_chain;
 use serde::{Deserialize, Serialize};
 
-use super::nbd::Server;
-use super::replica::Replica;
-use super::source::{Source, SourceError, Stamp};
+use super::nbd::NbdServer;
+use super::replica::PrimaryReplica;
+use super::source::{ImageStamp, SourceImageError, SourceImages};
 use super::{FAST_TICK, Primary};
 use crate::handoff::Handoff;
 use crate::qemu::{Activity, Hypervisors, MirrorError};
@@ -48,7 +48,7 @@ pub struct Mirrors {
     pub active: Option<Vec<String>>,
     /// The files when the jobs became ready. Those without a job must not change.
     #[serde(default)]
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<ImageStamp>,
     /// Whether the disk has been full or has failed. QEMU does not pass on a write that has failed halfway.
     #[serde(default)]
     pub has_failed_writes: bool,
@@ -80,7 +80,7 @@ enum Outcome {
 
 /// How changes of the volumes are seen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Tracking {
+pub enum ChangeTracking {
     Mirrored,
     Stopped,
     Untracked,
@@ -88,7 +88,7 @@ pub enum Tracking {
 
 #[derive(Default)]
 pub struct MirroredGuest {
-    pub server: Option<Server>,
+    pub server: Option<NbdServer>,
     /// Why the hypervisor is not mirrored.
     pub error: Option<String>,
     /// The last activity, and when it began.
@@ -119,19 +119,19 @@ impl Primary<'_> {
     }
 
     /// Returns how a resync would see changes, or `None` if it should wait for a hypervisor that is starting.
-    pub(super) fn tracking(&self) -> Option<Tracking> {
+    pub(super) fn tracking(&self) -> Option<ChangeTracking> {
         let (activity, since) = self.guest.activity?;
         match activity {
-            _ if self.is_mirrored() => Some(Tracking::Mirrored),
+            _ if self.is_mirrored() => Some(ChangeTracking::Mirrored),
             _ if self.state.mirrors.is_some() => None,
             // Without a placement the launcher refuses to start, even if this process cannot see the unit.
-            Activity::Idle if !self.order()?.is_placed => Some(Tracking::Stopped),
-            Activity::Qemu(_) => (self.guest.support == Support::Impossible).then_some(Tracking::Untracked),
+            Activity::Idle if !self.order()?.is_placed => Some(ChangeTracking::Stopped),
+            Activity::Qemu(_) => (self.guest.support == Support::Impossible).then_some(ChangeTracking::Untracked),
             // A precopy would forget that the files were in sync, only because QEMU is slow to start.
             Activity::Other if self.state.stamp.is_some() && since.elapsed() < SLOW_START_TIME => None,
-            _ if self.replicas.iter().any(Replica::is_unconfirmed) && since.elapsed() < SLOW_START_TIME => None,
+            _ if self.replicas.iter().any(PrimaryReplica::is_unconfirmed) && since.elapsed() < SLOW_START_TIME => None,
             _ if self.worker.has_handoff() && since.elapsed() < SLOW_START_TIME => None,
-            _ => (since.elapsed() >= PRECOPY_DELAY).then_some(Tracking::Untracked),
+            _ => (since.elapsed() >= PRECOPY_DELAY).then_some(ChangeTracking::Untracked),
         }
     }
 
@@ -156,7 +156,7 @@ impl Primary<'_> {
         now.changed_since(stamp.as_ref()?, active.as_ref()?).map(str::to_owned)
     }
 
-    pub(super) fn note(&self) -> Result<Note, SourceError> {
+    pub(super) fn note(&self) -> Result<Note, SourceImageError> {
         self.surveyor.survey(&self.worker.settings().volumes, &self.worker.instance, self.state.since)
     }
 
@@ -164,16 +164,16 @@ impl Primary<'_> {
         self.worker.settings().volumes.path(&self.worker.instance.to_string())
     }
 
-    pub(super) fn stamp(&self) -> Result<Stamp, SourceError> {
-        Stamp::of(&self.directory(), &self.note()?)
+    pub(super) fn stamp(&self) -> Result<ImageStamp, SourceImageError> {
+        ImageStamp::of(&self.directory(), &self.note()?)
     }
 
     /// Opens the volumes again. All chunks are dirty unless their changes have been tracked so far.
-    pub(super) fn reopen(&mut self, tracking: Tracking) -> Result<(), SourceError> {
+    pub(super) fn reopen(&mut self, tracking: ChangeTracking) -> Result<(), SourceImageError> {
         let note = self.note()?;
         // The stamp is taken before the files are opened, so that a replacement in between changes the stamp again.
-        let stamp = Stamp::of(&self.directory(), &note)?;
-        let was_open = self.source.replace(Source::open(&self.directory(), &note)?).is_some();
+        let stamp = ImageStamp::of(&self.directory(), &note)?;
+        let was_open = self.source.replace(SourceImages::open(&self.directory(), &note)?).is_some();
 
         let handoff = self.worker.replace_handoff(None);
         let handoff = handoff.filter(|handoff| handoff.describes(&self.directory(), &note.images));
@@ -188,20 +188,20 @@ impl Primary<'_> {
             }
         }
 
-        if tracking == Tracking::Untracked {
+        if tracking == ChangeTracking::Untracked {
             for replica in self.replicas.iter_mut().filter(|replica| replica.guard.may_diverge()) {
                 replica.mark_all_dirty(self.source.as_ref());
             }
         }
 
         // Untracked volumes keep their stamp only while a guarantee still relies on it.
-        let keeps_stamp = tracking != Tracking::Untracked || !self.may_diverge();
+        let keeps_stamp = tracking != ChangeTracking::Untracked || !self.may_diverge();
         self.state.stamp = if keeps_stamp { Some(stamp) } else { None };
         Ok(())
     }
 
     /// Ends all guarantees if the files have changed since the last stamp, and marks the changed images as dirty.
-    fn account_for(&mut self, now: Option<&Stamp>) {
+    fn account_for(&mut self, now: Option<&ImageStamp>) {
         let changed = now.zip(self.state.stamp.as_ref()).and_then(|(now, before)| now.rewritten_since(before));
         if changed.as_ref().is_some_and(Vec::is_empty) {
             return;
@@ -281,7 +281,7 @@ impl Primary<'_> {
             self.mark_all_dirty();
         }
 
-        let bound = Server::bind(&self.directory(), &self.worker.settings().owner, images);
+        let bound = NbdServer::bind(&self.directory(), &self.worker.settings().owner, images);
         self.guest.server = Some(bound.map_err(|error| format!("cannot listen for QEMU's writes: {error}"))?);
         Ok(())
     }
@@ -291,7 +291,7 @@ impl Primary<'_> {
     /// A mirrored image that is gone ends no guarantee: the copy is then the only place where the guest's writes last.
     pub(super) fn open_mirrored_images(&mut self) {
         let Some(Mirrors { images, active, stamp, .. }) = &self.state.mirrors else { return };
-        let source = Source::of_hypervisor(&self.directory(), images, stamp.as_ref());
+        let source = SourceImages::of_hypervisor(&self.directory(), images, stamp.as_ref());
         let sees_all_changes = source.closed_images().all(|image| active.iter().flatten().any(|name| name == image));
         self.source = sees_all_changes.then_some(source);
         if !sees_all_changes {
@@ -336,7 +336,7 @@ impl Primary<'_> {
             self.state.stamp = stamp;
         }
         if is_unchanged && !self.replicas.is_empty() {
-            _ = self.record_event(Event::Stopped);
+            _ = self.record_event(WatchEvent::Stopped);
         }
 
         if !is_clean {
@@ -346,7 +346,7 @@ impl Primary<'_> {
     }
 
     /// Returns whether every write of a QEMU that has exited is accounted for.
-    fn is_clean_exit(&self, server: Option<Server>, mirrors: Option<Mirrors>) -> bool {
+    fn is_clean_exit(&self, server: Option<NbdServer>, mirrors: Option<Mirrors>) -> bool {
         let Some(mirrors) = mirrors else { return false };
         if mirrors.has_failed_writes {
             return false;
@@ -363,8 +363,8 @@ impl Primary<'_> {
     }
 
     /// Ends a guarantee if the files of a stopped instance are edited. Damage does not, because the copy is all that is left.
-    fn watch_files(&mut self, stamp: Option<Stamp>) {
-        let has = |is_meant: fn(&Replica) -> bool| self.replicas.iter().any(is_meant);
+    fn watch_files(&mut self, stamp: Option<ImageStamp>) {
+        let has = |is_meant: fn(&PrimaryReplica) -> bool| self.replicas.iter().any(is_meant);
         let is_inherited = has(|replica| matches!(replica.guard, Guard::Inherited(_)));
         if !is_inherited && !has(|replica| matches!(replica.guard, Guard::Held(_))) {
             return;
@@ -457,7 +457,9 @@ impl Primary<'_> {
     fn prepare_mirrors(&mut self, pid: i32) -> Option<Vec<(String, u64)>> {
         self.disconnect();
         let recorded = self.worker.settings().volumes.record_blank_images(&self.worker.instance, self.state.since);
-        if let Err(error) = recorded.map_err(SourceError::from).and_then(|()| self.reopen(Tracking::Mirrored)) {
+        if let Err(error) =
+            recorded.map_err(SourceImageError::from).and_then(|()| self.reopen(ChangeTracking::Mirrored))
+        {
             self.replicas.iter_mut().for_each(|replica| replica.fail(error_chain(&error)));
             self.guest.next_request = Some(Instant::now() + CHECK_INTERVAL);
             return None;
@@ -507,7 +509,7 @@ impl Primary<'_> {
 
                 if let Some(mirrors) = &mut self.state.mirrors {
                     mirrors.active = Some(active);
-                    mirrors.stamp = self.source.as_ref().and_then(Source::stamp);
+                    mirrors.stamp = self.source.as_ref().and_then(SourceImages::stamp);
                 }
                 self.guest.error = None;
             }

@@ -6,22 +6,23 @@ use std::ops::Range;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use blixard_host::relay::{Response, write_line};
+use blixard_host::relay::{ControlResponse, write_line};
 use blixard_host::volumes::note::Note;
 use blixard_model::replication::{CopyState, Guard};
 use blixard_sys::error_chain;
 use serde::Serialize;
 
 use super::Primary;
-use super::guest::Tracking;
-use super::replica::{PendingWrite, Replica};
+use super::guest::ChangeTracking;
+use super::replica::{PendingWrite, PrimaryReplica};
 use super::resync::{LARGE_RESYNC_CHUNKS, Resync};
 use super::verify::Verification;
 use crate::channel::Channel;
-use crate::chunks::Chunks;
+use crate::chunks::ChunkSet;
 use crate::service::lock;
 use crate::wire::{
-    Content, Durability, Hello, HelloPayload, Lineage, PROTOCOL, Receipt, Request, Watermark, closed_lineage,
+    AssumedContent, Durability, HelloPayload, Lineage, PROTOCOL, Receipt, ReplicationHello, ReplicationRequest,
+    Watermark, closed_lineage,
 };
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,7 +35,7 @@ pub const MAX_CONNECT_DELAY: Duration = Duration::from_secs(2);
 const MAX_FAULT_DELAY: Duration = Duration::from_secs(60);
 
 /// What a request was for.
-pub enum Purpose {
+pub enum RequestPurpose {
     /// With the lineage that the copy gets unless it is known.
     Hello(Lineage),
     Guest(PendingWrite),
@@ -51,17 +52,17 @@ pub enum Purpose {
     Other,
 }
 
-pub struct Link {
+pub struct StandbyLink {
     pub channel: Channel,
     /// The requests without a response, oldest first.
-    pub pending: VecDeque<(Instant, Purpose)>,
+    pub pending: VecDeque<(Instant, RequestPurpose)>,
     /// The number of requests so far.
     pub sent: u64,
     /// The bytes of the guest's writes among the pending requests.
     pub guest_bytes: u64,
     /// Whether the standby has accepted the connection.
     pub is_open: bool,
-    pub tracking: Tracking,
+    pub tracking: ChangeTracking,
     pub resync: Option<Resync>,
     pub verification: Option<Verification>,
     /// The last note that was sent.
@@ -70,8 +71,8 @@ pub struct Link {
     opened_at: Instant,
 }
 
-impl Link {
-    pub fn send(&mut self, request: Request, payload: &[u8], purpose: Purpose) {
+impl StandbyLink {
+    pub fn send(&mut self, request: ReplicationRequest, payload: &[u8], purpose: RequestPurpose) {
         self.channel.send(&request, payload);
         self.pending.push_back((Instant::now(), purpose));
         self.sent += 1;
@@ -80,28 +81,28 @@ impl Link {
     /// Checks that the standby responds, and passes on the `watermark` and changes of the `note`, such as a backup.
     pub fn ping(&mut self, note: Option<Note>, watermark: Option<Watermark>) {
         self.pinged_at = Instant::now();
-        self.send(Request::Ping, &watermark.map_or_default(Watermark::encode), Purpose::Other);
+        self.send(ReplicationRequest::Ping, &watermark.map_or_default(Watermark::encode), RequestPurpose::Other);
         if let Some(note) = note
             && note != self.note
         {
-            self.send(Request::Note, &encode(&note), Purpose::Other);
+            self.send(ReplicationRequest::Note, &encode(&note), RequestPurpose::Other);
             self.note = note;
         }
     }
 }
 
-pub enum Connection {
+pub enum StandbyConnection {
     Down,
     Connecting(Receiver<io::Result<Channel>>),
-    Up(Box<Link>),
+    Up(Box<StandbyLink>),
 }
 
-impl Connection {
-    pub fn link(&self) -> Option<&Link> {
+impl StandbyConnection {
+    pub fn link(&self) -> Option<&StandbyLink> {
         if let Self::Up(link) = self { Some(link) } else { None }
     }
 
-    pub fn link_mut(&mut self) -> Option<&mut Link> {
+    pub fn link_mut(&mut self) -> Option<&mut StandbyLink> {
         if let Self::Up(link) = self { Some(link) } else { None }
     }
 }
@@ -165,12 +166,14 @@ fn encode(note: &impl Serialize) -> Vec<u8> {
 
 impl Primary<'_> {
     /// Returns how changes are tracked, if there should be a connection.
-    fn wanted_link(&self, replica: &Replica) -> Option<Tracking> {
+    fn wanted_link(&self, replica: &PrimaryReplica) -> Option<ChangeTracking> {
         let tracking = self.tracking()?;
         let copy = replica.order.copy;
         let is_wanted = match replica.guard {
-            Guard::Held(_) => tracking == Tracking::Mirrored,
-            Guard::Free if tracking == Tracking::Untracked => copy == CopyState::OutOfSync && !replica.is_precopied,
+            Guard::Held(_) => tracking == ChangeTracking::Mirrored,
+            Guard::Free if tracking == ChangeTracking::Untracked => {
+                copy == CopyState::OutOfSync && !replica.is_precopied
+            }
             Guard::Free => copy.is_behind(),
             _ => false,
         };
@@ -178,7 +181,7 @@ impl Primary<'_> {
     }
 
     /// Returns whether a guarantee that has no connection keeps the guest waiting.
-    fn is_stalled_by(&self, replica: &Replica) -> bool {
+    fn is_stalled_by(&self, replica: &PrimaryReplica) -> bool {
         match replica.guard {
             _ if replica.is_open() => false,
             Guard::Free => false,
@@ -205,17 +208,17 @@ impl Primary<'_> {
         }
 
         match (&replica.connection, wanted) {
-            (Connection::Down, None) => replica.backoff.failing_since = None,
-            (Connection::Down, Some(_)) => self.connect(index),
-            (Connection::Connecting(result), Some(tracking)) => match result.try_recv() {
+            (StandbyConnection::Down, None) => replica.backoff.failing_since = None,
+            (StandbyConnection::Down, Some(_)) => self.connect(index),
+            (StandbyConnection::Connecting(result), Some(tracking)) => match result.try_recv() {
                 Ok(Ok(channel)) => self.greet(index, channel, tracking),
                 Ok(Err(error)) => replica.lose_link(&error, timeout),
                 Err(_) => {}
             },
-            (Connection::Up(link), Some(tracking)) if link.tracking == tracking => {
-                let is_overdue = |(sent_at, purpose): &(Instant, Purpose)| {
-                    let is_awaited =
-                        is_guaranteed || matches!(purpose, Purpose::Guest(_) | Purpose::WriteBehind { .. });
+            (StandbyConnection::Up(link), Some(tracking)) if link.tracking == tracking => {
+                let is_overdue = |(sent_at, purpose): &(Instant, RequestPurpose)| {
+                    let is_awaited = is_guaranteed
+                        || matches!(purpose, RequestPurpose::Guest(_) | RequestPurpose::WriteBehind { .. });
                     now - *sent_at >= if is_awaited { timeout } else { RESPONSE_TIMEOUT }
                 };
                 if link.pending.iter().any(is_overdue) {
@@ -239,7 +242,7 @@ impl Primary<'_> {
 
         let run_dir = self.worker.settings().run_dir.clone();
         let standby = replica.order.standby;
-        replica.connection = Connection::Connecting(
+        replica.connection = StandbyConnection::Connecting(
             self.worker.mailbox.spawn(move || Channel::connect(&run_dir, standby, &address, PROTOCOL)),
         );
     }
@@ -255,7 +258,7 @@ impl Primary<'_> {
             self.ping_all();
         }
         for client in clients {
-            _ = write_line(&client, &Response::Done);
+            _ = write_line(&client, &ControlResponse::Done);
         }
     }
 
@@ -286,7 +289,7 @@ impl Primary<'_> {
     }
 
     /// Opens the volumes for a connection, and returns their note.
-    fn prepare_link(&mut self, index: usize, tracking: Tracking) -> Result<Note, String> {
+    fn prepare_link(&mut self, index: usize, tracking: ChangeTracking) -> Result<Note, String> {
         // Opening damaged volumes for a new standby would end the guarantee of the previous one, which has them intact.
         let is_replacing = self.replicas[index].guard.may_diverge() && !self.may_diverge();
         if is_replacing && let Some(damage) = &self.damage {
@@ -294,11 +297,11 @@ impl Primary<'_> {
         }
 
         // A precopy that is interrupted continues where it was.
-        let continues = tracking == Tracking::Untracked
+        let continues = tracking == ChangeTracking::Untracked
             && self.source.is_some()
             && self.state.stamp.is_none()
             && self.replicas[index].dirty.count() > 0;
-        if tracking != Tracking::Mirrored && !continues {
+        if tracking != ChangeTracking::Mirrored && !continues {
             self.reopen(tracking).map_err(|error| error_chain(&error))?;
         }
 
@@ -311,8 +314,8 @@ impl Primary<'_> {
         self.read_note().ok_or_else(|| "cannot read the note of the volumes\nhint: check the primary's disk".to_owned())
     }
 
-    fn greet(&mut self, index: usize, mut channel: Channel, tracking: Tracking) {
-        self.replicas[index].connection = Connection::Down;
+    fn greet(&mut self, index: usize, mut channel: Channel, tracking: ChangeTracking) {
+        self.replicas[index].connection = StandbyConnection::Down;
         let note = match self.prepare_link(index, tracking) {
             Ok(note) => note,
             Err(error) => return self.replicas[index].fail(error),
@@ -321,7 +324,7 @@ impl Primary<'_> {
         let Some(source) = &self.source else { return };
         let replica = &mut self.replicas[index];
         let lineage = blixard_cluster::pki::random();
-        let hello = Hello {
+        let hello = ReplicationHello {
             instance: self.worker.instance.clone(),
             attempt: replica.order.attempt,
             resumes: !replica.guard.may_diverge(),
@@ -331,9 +334,9 @@ impl Primary<'_> {
         };
         channel.send(&hello, &encode(&payload));
         let now = Instant::now();
-        replica.connection = Connection::Up(Box::new(Link {
+        replica.connection = StandbyConnection::Up(Box::new(StandbyLink {
             channel,
-            pending: [(now, Purpose::Hello(lineage))].into(),
+            pending: [(now, RequestPurpose::Hello(lineage))].into(),
             sent: 0,
             guest_bytes: 0,
             is_open: false,
@@ -347,17 +350,17 @@ impl Primary<'_> {
     }
 
     /// Starts using a connection that the standby has accepted.
-    pub(super) fn open_link(&mut self, index: usize, lineage: Lineage, content: Content, receipt: Receipt) {
+    pub(super) fn open_link(&mut self, index: usize, lineage: Lineage, content: AssumedContent, receipt: Receipt) {
         let replica = &mut self.replicas[index];
-        let has_lineage =
-            content == Content::Known || matches!(receipt.durability, Some(Durability::Closed | Durability::Crashed));
+        let has_lineage = content == AssumedContent::Known
+            || matches!(receipt.durability, Some(Durability::Closed | Durability::Crashed));
         let is_rolled_back = replica.is_rolled_back(receipt.proof);
         let has_closed = replica.has_closed(receipt);
         // A snapshot from the last seconds of the previous connection looks like a standby that has crashed.
         let may_lack_unsynced = receipt.proof.is_some() && !has_closed;
         let has_forgotten_unsynced = std::mem::take(&mut replica.has_forgotten_unsynced);
 
-        if content != Content::Known {
+        if content != AssumedContent::Known {
             replica.lineage = lineage;
         }
         replica.position = receipt.proof.map_or_default(|proof| proof.position);
@@ -390,20 +393,20 @@ impl Primary<'_> {
         }
     }
 
-    fn begin_resync(&mut self, index: usize, content: Content) {
-        let is_running = self.tracking() != Some(Tracking::Stopped);
+    fn begin_resync(&mut self, index: usize, content: AssumedContent) {
+        let is_running = self.tracking() != Some(ChangeTracking::Stopped);
         let replica = &mut self.replicas[index];
         let own_limit = replica.order.bandwidth_mib;
         let may_wait = is_running && own_limit.is_none() && replica.dirty.count() > LARGE_RESYNC_CHUNKS;
         let limit = own_limit.or(self.worker.settings().bandwidth_mib);
 
         // The count continues after an interruption.
-        if replica.backoff.synced_at.is_some() || content != Content::Known {
+        if replica.backoff.synced_at.is_some() || content != AssumedContent::Known {
             replica.sent_bytes = 0;
         }
         if let Some(link) = replica.connection.link_mut() {
             link.is_open = true;
-            link.resync = Some(Resync::new(content == Content::Blank, limit, may_wait));
+            link.resync = Some(Resync::new(content == AssumedContent::Blank, limit, may_wait));
         }
 
         // The copy is about to receive writes that the standby has missed, and that no watermark may have followed yet.
@@ -418,7 +421,7 @@ impl Primary<'_> {
     /// Continues with a copy that lacks only the unanswered writes. QEMU sends those again once it has reconnected.
     fn resume_guarantee(&mut self, index: usize) {
         let replica = &mut self.replicas[index];
-        replica.dirty = Chunks::default();
+        replica.dirty = ChunkSet::default();
         replica.stalled_since = None;
         if !std::mem::take(&mut replica.unanswered).is_empty()
             && let Some(server) = &mut self.guest.server

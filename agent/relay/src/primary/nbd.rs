@@ -24,7 +24,7 @@ use rustix::net::{RecvFlags, SendFlags, recv, send};
 use crate::image::size;
 use crate::mailbox::wait;
 use crate::qemu::NBD_SOCKET;
-use crate::wire::{Extent, ImageSpec, MAX_PAYLOAD_BYTES};
+use crate::wire::{ImageExtent, ImageSpec, MAX_PAYLOAD_BYTES};
 
 /// `NBD_FLAG_HAS_FLAGS | NBD_FLAG_SEND_TRIM | NBD_FLAG_SEND_WRITE_ZEROES`.
 const EXPORT_FLAGS: u16 = 1 | 1 << 5 | 1 << 6;
@@ -47,9 +47,9 @@ pub enum Kind {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Write {
+pub struct NbdWrite {
     pub kind: Kind,
-    pub extent: Extent,
+    pub extent: ImageExtent,
 }
 
 /// Identifies a write until it is acknowledged. It is void once its connection has ended.
@@ -73,7 +73,7 @@ struct Client {
     last_sector: Option<(u64, [u8; SECTOR_BYTES])>,
 }
 
-pub struct Server {
+pub struct NbdServer {
     listener: UnixListener,
     images: Vec<ImageSpec>,
     /// The newest connection to each image.
@@ -131,7 +131,7 @@ impl io::Write for Timed<'_> {
     }
 }
 
-impl Server {
+impl NbdServer {
     /// Listens in a VM's working directory, for its `owner` only.
     pub fn bind(directory: &Path, owner: &AccountIds, images: Vec<ImageSpec>) -> io::Result<Self> {
         // The real path may exceed the length limit of a socket address.
@@ -199,7 +199,7 @@ impl Server {
 
     /// Reads from each connection once, and passes on the writes that are complete. A client that breaks the protocol
     /// is disconnected. A repetition of the last, acknowledged write to firmware variables is acknowledged here.
-    pub fn receive(&mut self, mut on_write: impl FnMut(Ticket, Write, &[u8])) {
+    pub fn receive(&mut self, mut on_write: impl FnMut(Ticket, NbdWrite, &[u8])) {
         self.clients.retain(|image, client| match client.receive(*image, &self.images[*image], &mut on_write) {
             Ok(is_open) => {
                 self.closed.extend((!is_open).then_some(*image));
@@ -263,7 +263,7 @@ fn go_replies(image: &ImageSpec) -> Vec<u8> {
 }
 
 /// Decodes the header of a request, which must lie inside the image. Returns `None` for `NBD_CMD_DISC`.
-fn decode_request(header: &[u8; REQUEST_BYTES], image: usize, spec: &ImageSpec) -> io::Result<Option<Write>> {
+fn decode_request(header: &[u8; REQUEST_BYTES], image: usize, spec: &ImageSpec) -> io::Result<Option<NbdWrite>> {
     let magic = u32::from_be_bytes(field(header, 0));
     let command = u16::from_be_bytes(field(header, 6));
     let offset = u64::from_be_bytes(field(header, 16));
@@ -279,7 +279,7 @@ fn decode_request(header: &[u8; REQUEST_BYTES], image: usize, spec: &ImageSpec) 
     if bytes == 0 || offset.checked_add(bytes).is_none_or(|end| end > spec.bytes) {
         return Err(invalid());
     }
-    Ok(Some(Write { kind, extent: Extent { image, offset, bytes } }))
+    Ok(Some(NbdWrite { kind, extent: ImageExtent { image, offset, bytes } }))
 }
 
 fn reply_to(ticket: Ticket) -> [u8; 16] {
@@ -307,7 +307,7 @@ impl Client {
         &mut self,
         image: usize,
         spec: &ImageSpec,
-        on_write: &mut impl FnMut(Ticket, Write, &[u8]),
+        on_write: &mut impl FnMut(Ticket, NbdWrite, &[u8]),
     ) -> io::Result<bool> {
         match recv(&self.socket, &mut self.input[self.filled..], RecvFlags::DONTWAIT) {
             Ok((0, _)) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -393,10 +393,10 @@ mod tests {
         let uid = rustix::process::geteuid().as_raw();
         let owner = AccountIds { uid, gid: rustix::process::getegid().as_raw(), groups: Vec::new() };
         let images = vec![ImageSpec { name: "efivars.img".to_owned(), bytes: 4096 }];
-        let mut server = Server::bind(directory.path(), &owner, images).unwrap();
+        let mut server = NbdServer::bind(directory.path(), &owner, images).unwrap();
         let (socket, mut qemu) = UnixStream::pair().unwrap();
         server.clients.insert(0, Client::new(socket, 1));
-        let mut write = |server: &mut Server, offset: u64, byte: u8| {
+        let mut write = |server: &mut NbdServer, offset: u64, byte: u8| {
             let header =
                 [&REQUEST_MAGIC.to_be_bytes()[..], &[0, 0, 0, 1], &[0; 8], &offset.to_be_bytes(), &[0, 0, 2, 0]];
             qemu.write_all(&[header.concat(), vec![byte; SECTOR_BYTES]].concat()).unwrap();

@@ -9,8 +9,8 @@ use blixard_host::volumes::watch::fingerprints;
 use blixard_sys::error_chain;
 
 use super::Primary;
-use super::source::Source;
-use crate::chunks::Chunks;
+use super::source::SourceImages;
+use crate::chunks::ChunkSet;
 use crate::qemu::Activity;
 
 impl Primary<'_> {
@@ -66,7 +66,7 @@ impl Primary<'_> {
         }
 
         let Ok(note) = self.note() else { return };
-        let Ok(source) = Source::open(&self.directory(), &note) else { return };
+        let Ok(source) = SourceImages::open(&self.directory(), &note) else { return };
         let stamp = source.stamp();
         if fingerprints(&self.directory(), &note.images) != stop.images
             || stop.dirty.iter().any(|chunks| chunks.end > source.chunks())
@@ -82,7 +82,7 @@ impl Primary<'_> {
         let replica = &mut self.replicas[0];
         replica.lineage = stop.lineage;
         replica.closed_lineage = Some(stop.lineage);
-        replica.dirty = Chunks::default();
+        replica.dirty = ChunkSet::default();
         for chunks in stop.dirty {
             replica.dirty.insert(chunks);
         }

@@ -4,20 +4,20 @@ use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use blixard_host::relay::{Progress, ReplicationStatus};
+use blixard_host::relay::{ReplicationProgress, ReplicationStatus};
 use blixard_model::replication::{CopyReport, CopyState, Denial, Guard, PrimaryOrder};
 use blixard_model::untrusted;
 use blixard_sys::error_chain;
 
 use super::PROGRESS_INTERVAL;
-use super::link::{Backoff, Connection, MAX_CONNECT_DELAY, Purpose};
-use super::nbd::{Server, Ticket, Write};
-use super::source::Source;
+use super::link::{Backoff, MAX_CONNECT_DELAY, RequestPurpose, StandbyConnection};
+use super::nbd::{NbdServer, NbdWrite, Ticket};
+use super::source::SourceImages;
 use super::unsynced::Unsynced;
 use super::verify::Verification;
-use crate::chunks::{CHUNK_BYTES, Chunks};
+use crate::chunks::{CHUNK_BYTES, ChunkSet};
 use crate::handoff::Handoff;
-use crate::wire::{Durability, Lineage, Position, Proof, Receipt};
+use crate::wire::{CopyPosition, Durability, Lineage, Proof, Receipt};
 
 /// A stopped instance waits this long for the target of its move to become reachable.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,15 +29,15 @@ const SEAL_TIMEOUT_FACTOR: u32 = 6;
 #[derive(Clone)]
 pub struct PendingWrite {
     ticket: Rc<Ticket>,
-    pub write: Write,
+    pub write: NbdWrite,
 }
 
 impl PendingWrite {
-    pub fn new(ticket: Ticket, write: Write) -> Self {
+    pub fn new(ticket: Ticket, write: NbdWrite) -> Self {
         Self { ticket: Rc::new(ticket), write }
     }
 
-    pub fn complete(self, server: Option<&mut Server>) {
+    pub fn complete(self, server: Option<&mut NbdServer>) {
         if let Some((server, ticket)) = server.zip(Rc::into_inner(self.ticket)) {
             server.acknowledge(ticket);
         }
@@ -45,19 +45,19 @@ impl PendingWrite {
 }
 
 #[allow(clippy::struct_excessive_bools, reason = "each is an independent fact")]
-pub struct Replica {
+pub struct PrimaryReplica {
     pub order: PrimaryOrder,
     pub guard: Guard,
-    pub connection: Connection,
+    pub connection: StandbyConnection,
     pub backoff: Backoff,
     /// The chunks in which the copy of `lineage` may differ, apart from those that the connection is working on.
-    pub dirty: Chunks,
+    pub dirty: ChunkSet,
     pub unsynced: Unsynced,
     /// Whether the last connection was that of an earlier relay, whose unsynced chunks are unknown.
     pub has_forgotten_unsynced: bool,
     pub lineage: Lineage,
     /// The last position that the standby has reported. A copy at an earlier one may differ in any chunk.
-    pub position: Position,
+    pub position: CopyPosition,
     /// The [`closed_lineage`](crate::wire::closed_lineage) of the last connection that the standby has accepted.
     pub closed_lineage: Option<Lineage>,
     /// Writes whose connection was lost while a guarantee was held.
@@ -74,21 +74,21 @@ pub struct Replica {
     pub error: Option<String>,
     /// Whether `error` should end a move.
     pub has_failed: bool,
-    progress: Option<(Instant, Progress, u64)>,
+    progress: Option<(Instant, ReplicationProgress, u64)>,
 }
 
-impl Replica {
+impl PrimaryReplica {
     pub fn new(order: PrimaryOrder, guard: Guard) -> Self {
         Self {
             order,
             guard,
-            connection: Connection::Down,
+            connection: StandbyConnection::Down,
             backoff: Backoff::default(),
-            dirty: Chunks::default(),
+            dirty: ChunkSet::default(),
             unsynced: Unsynced::default(),
             has_forgotten_unsynced: false,
             lineage: blixard_cluster::pki::random(),
-            position: Position::default(),
+            position: CopyPosition::default(),
             closed_lineage: None,
             unanswered: Vec::new(),
             stalled_since: None,
@@ -121,7 +121,7 @@ impl Replica {
     pub fn inherit(&mut self, handoff: &Handoff) {
         self.lineage = handoff.lineage;
         // That host may have had a copy of the same lineage before, but only in an earlier attempt.
-        self.position = Position::first(handoff.attempt);
+        self.position = CopyPosition::first(handoff.attempt);
     }
 
     /// Returns whether a welcome shows that the standby's disk has gone back behind writes that it had synced.
@@ -168,13 +168,13 @@ impl Replica {
         self.is_sealed && self.order.is_placed && matches!(self.guard, Guard::Held(_))
     }
 
-    pub fn mark_all_dirty(&mut self, source: Option<&Source>) {
-        self.dirty = Chunks::from(0..source.map_or(0, Source::chunks));
+    pub fn mark_all_dirty(&mut self, source: Option<&SourceImages>) {
+        self.dirty = ChunkSet::from(0..source.map_or(0, SourceImages::chunks));
         self.unsynced = Unsynced::default();
     }
 
     /// Completes the writes that the standby lacks.
-    pub fn continue_alone(&mut self, source: Option<&Source>, mut server: Option<&mut Server>) {
+    pub fn continue_alone(&mut self, source: Option<&SourceImages>, mut server: Option<&mut NbdServer>) {
         self.stalled_since = None;
         for pending in std::mem::take(&mut self.unanswered) {
             self.skip(pending.write, source);
@@ -183,7 +183,7 @@ impl Replica {
     }
 
     /// Leaves a write to the next resync.
-    pub fn skip(&mut self, write: Write, source: Option<&Source>) {
+    pub fn skip(&mut self, write: NbdWrite, source: Option<&SourceImages>) {
         assert_eq!(self.guard, Guard::Free, "a guarantee forbids this");
         if let Some(source) = source {
             self.dirty.insert(source.chunks_of(write.extent));
@@ -192,17 +192,21 @@ impl Replica {
 
     /// Ends the connection, and keeps track of what it has left undone.
     pub fn disconnect(&mut self) {
-        let Connection::Up(mut link) = std::mem::replace(&mut self.connection, Connection::Down) else { return };
+        let StandbyConnection::Up(mut link) = std::mem::replace(&mut self.connection, StandbyConnection::Down) else {
+            return;
+        };
         if let Some(resync) = &mut link.resync {
             self.dirty.append(&mut resync.differing);
         }
         for (sent_at, purpose) in link.pending {
             match purpose {
-                Purpose::Guest(pending) => {
+                RequestPurpose::Guest(pending) => {
                     self.stalled_since.get_or_insert(sent_at);
                     self.unanswered.push(pending);
                 }
-                Purpose::Compare(chunks) | Purpose::Repair(chunks) | Purpose::WriteBehind { chunks, .. } => {
+                RequestPurpose::Compare(chunks)
+                | RequestPurpose::Repair(chunks)
+                | RequestPurpose::WriteBehind { chunks, .. } => {
                     self.dirty.insert(chunks);
                 }
                 _ => {}
@@ -303,12 +307,12 @@ impl Replica {
     }
 
     /// Returns the progress and the error.
-    pub fn status(&mut self, source: Option<&Source>) -> ReplicationStatus {
+    pub fn status(&mut self, source: Option<&SourceImages>) -> ReplicationStatus {
         let now = Instant::now();
         let resync = self.connection.link().and_then(|link| link.resync.as_ref()).zip(source);
         let progress = resync.map(|(resync, source)| {
             let remaining_bytes = ((self.dirty.count() + resync.remaining()) * CHUNK_BYTES).min(source.bytes());
-            (now, Progress { remaining_bytes, total_bytes: source.bytes() }, self.sent_bytes)
+            (now, ReplicationProgress { remaining_bytes, total_bytes: source.bytes() }, self.sent_bytes)
         });
         self.progress = progress.and(self.progress.filter(|(at, ..)| now - *at < PROGRESS_INTERVAL)).or(progress);
         ReplicationStatus {

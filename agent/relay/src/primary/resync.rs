@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Primary;
-use super::guest::Tracking;
-use super::link::{Link, Purpose};
-use super::replica::Replica;
-use super::source::{Source, SourceError};
+use super::guest::ChangeTracking;
+use super::link::{RequestPurpose, StandbyLink};
+use super::replica::PrimaryReplica;
+use super::source::{SourceImageError, SourceImages};
 use super::unsynced::Unsynced;
 use super::write_behind::WriteBehind;
-use crate::chunks::Chunks;
+use crate::chunks::ChunkSet;
 use crate::image::digest;
-use crate::wire::Request;
+use crate::wire::ReplicationRequest;
 
 /// Chunks are compared ahead until this many differ, so that the standby can save them with one sync.
 const BATCH_CHUNKS: u64 = 32;
@@ -31,14 +31,14 @@ const MAX_LARGE_RESYNCS: usize = 2;
 const YIELD_TIME: Duration = Duration::from_millis(3);
 
 /// Returns the number of requests that a resync or verification may have pending. A guest's writes queue behind them.
-pub const fn window(tracking: Tracking) -> usize {
-    if matches!(tracking, Tracking::Mirrored) { 4 } else { 8 }
+pub const fn window(tracking: ChangeTracking) -> usize {
+    if matches!(tracking, ChangeTracking::Mirrored) { 4 } else { 8 }
 }
 
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct Resync {
     /// The chunks that are known to differ.
-    pub differing: Chunks,
+    pub differing: ChunkSet,
     pub write_behind: WriteBehind,
     /// Whether the copy began as holes, so that nothing needs comparing.
     is_blank: bool,
@@ -65,7 +65,7 @@ enum Turn {
 impl Resync {
     /// A resync that `may_wait` takes turns with the others of this host.
     pub fn new(is_blank: bool, bandwidth_mib: Option<NonZeroU32>, may_wait: bool) -> Self {
-        let differing = Chunks::default();
+        let differing = ChunkSet::default();
         let not_before = Instant::now();
         Self {
             differing,
@@ -98,7 +98,7 @@ impl Resync {
     }
 
     /// Returns when the next request can be sent, or `None` if that depends on a response.
-    pub fn next_step(&self, dirty: &Chunks, tracking: Tracking) -> Option<Instant> {
+    pub fn next_step(&self, dirty: &ChunkSet, tracking: ChangeTracking) -> Option<Instant> {
         let has_work = dirty.count() + self.differing.count() > 0 || self.pending == 0;
         let window = if self.is_contended { 1 } else { window(tracking) };
         (has_work && !self.is_finishing && !self.is_waiting() && self.pending < window).then_some(self.not_before)
@@ -106,7 +106,7 @@ impl Resync {
 
     /// Returns whether a guest's write that follows `pending` requests may complete without its response.
     ///
-    /// The response to [`Request::Finish`] starts a guarantee, and covers only the writes that were sent before it.
+    /// The response to [`ReplicationRequest::Finish`] starts a guarantee, and covers only the writes that were sent before it.
     pub fn may_write_behind(&self, pending: usize, now: Instant) -> bool {
         !self.is_finishing && pending < self.write_behind.limit(now)
     }
@@ -135,17 +135,17 @@ impl Resync {
 
 impl Primary<'_> {
     /// Sends the next request of the resync, if one is due. It reads at most one chunk, so the guest waits little.
-    pub(super) fn step_resync(&mut self, index: usize) -> Result<(), SourceError> {
+    pub(super) fn step_resync(&mut self, index: usize) -> Result<(), SourceImageError> {
         let replica = &self.replicas[index];
-        let is_ending = |link: &Link| {
+        let is_ending = |link: &StandbyLink| {
             let is_idle = |resync: &Resync| !resync.is_finishing && resync.remaining() + replica.dirty.count() == 0;
-            link.tracking != Tracking::Untracked && link.resync.as_ref().is_some_and(is_idle)
+            link.tracking != ChangeTracking::Untracked && link.resync.as_ref().is_some_and(is_idle)
         };
         if replica.connection.link().is_some_and(is_ending) && !self.is_accounted_for() {
             // The copy is a mixture, which must not replace the last complete one.
             self.replicas[index].disconnect();
         }
-        let Replica { connection, dirty, unsynced, sent_bytes, .. } = &mut self.replicas[index];
+        let PrimaryReplica { connection, dirty, unsynced, sent_bytes, .. } = &mut self.replicas[index];
         let Some(link) = connection.link_mut() else { return Ok(()) };
         let Some(source) = &mut self.source else { return Ok(()) };
         let is_due =
@@ -161,11 +161,11 @@ impl Primary<'_> {
 /// Returns the number of data bytes sent.
 fn step(
     resync: &mut Resync,
-    dirty: &mut Chunks,
+    dirty: &mut ChunkSet,
     unsynced: &mut Unsynced,
-    source: &mut Source,
-    link: &mut Link,
-) -> Result<usize, SourceError> {
+    source: &mut SourceImages,
+    link: &mut StandbyLink,
+) -> Result<usize, SourceImageError> {
     if resync.is_blank {
         resync.differing.append(dirty);
     }
@@ -177,8 +177,12 @@ fn step(
     let Some(range) = chunks.first() else {
         resync.is_finishing = true;
         // A precopy is no state that the volumes ever had, so the standby must not take it as complete.
-        let request = if link.tracking == Tracking::Untracked { Request::Ping } else { Request::Finish };
-        link.send(request, &[], Purpose::Finish);
+        let request = if link.tracking == ChangeTracking::Untracked {
+            ReplicationRequest::Ping
+        } else {
+            ReplicationRequest::Finish
+        };
+        link.send(request, &[], RequestPurpose::Finish);
         return Ok(0);
     };
 
@@ -191,9 +195,13 @@ fn step(
     }
 
     let (request, payload, purpose) = match (resync.is_repairing, digest(data)) {
-        (false, digest) => (Request::Compare(piece.extent, digest), &[][..], Purpose::Compare(piece.chunks)),
-        (true, None) => (Request::Zero(piece.extent), &[][..], Purpose::Repair(piece.chunks)),
-        (true, Some(digest)) => (Request::Repair(piece.extent, digest), data, Purpose::Repair(piece.chunks)),
+        (false, digest) => {
+            (ReplicationRequest::Compare(piece.extent, digest), &[][..], RequestPurpose::Compare(piece.chunks))
+        }
+        (true, None) => (ReplicationRequest::Zero(piece.extent), &[][..], RequestPurpose::Repair(piece.chunks)),
+        (true, Some(digest)) => {
+            (ReplicationRequest::Repair(piece.extent, digest), data, RequestPurpose::Repair(piece.chunks))
+        }
     };
     link.send(request, payload, purpose);
     resync.throttle(payload.len());
@@ -206,16 +214,16 @@ mod tests {
 
     #[test]
     fn a_resync_yields_only_while_the_guest_writes() {
-        let dirty = Chunks::from(0..9);
+        let dirty = ChunkSet::from(0..9);
         let mut resync = Resync { pending: 1, ..Resync::new(false, None, false) };
-        assert!(resync.next_step(&dirty, Tracking::Mirrored).is_some());
+        assert!(resync.next_step(&dirty, ChangeTracking::Mirrored).is_some());
         resync.record_write();
-        assert_eq!(resync.next_step(&dirty, Tracking::Mirrored), None);
+        assert_eq!(resync.next_step(&dirty, ChangeTracking::Mirrored), None);
         let completed_at = Instant::now();
         resync.complete(None);
-        assert!(resync.next_step(&dirty, Tracking::Mirrored) >= Some(completed_at + YIELD_TIME));
+        assert!(resync.next_step(&dirty, ChangeTracking::Mirrored) >= Some(completed_at + YIELD_TIME));
         resync.pending = 1;
-        assert!(resync.next_step(&dirty, Tracking::Mirrored).is_some());
+        assert!(resync.next_step(&dirty, ChangeTracking::Mirrored).is_some());
     }
 
     #[test]
@@ -231,12 +239,15 @@ mod tests {
     #[test]
     fn two_large_resyncs_run_at_a_time() {
         let turns = Arc::new(());
-        let dirty = Chunks::from(0..1);
+        let dirty = ChunkSet::from(0..1);
         let running = |resyncs: &mut Vec<Resync>| {
             for resync in &mut *resyncs {
                 resync.take_turn(&turns);
             }
-            resyncs.iter().map(|resync| resync.next_step(&dirty, Tracking::Mirrored).is_some()).collect::<Vec<_>>()
+            resyncs
+                .iter()
+                .map(|resync| resync.next_step(&dirty, ChangeTracking::Mirrored).is_some())
+                .collect::<Vec<_>>()
         };
         let mut resyncs = Vec::from([true, true, true, false].map(|may_wait| Resync::new(false, None, may_wait)));
         assert_eq!(running(&mut resyncs), [true, true, false, true]);

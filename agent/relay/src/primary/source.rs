@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::chunks::{CHUNK_BYTES, covering};
 use crate::image::{ChunkBuffer, PAGE_BYTES, next_data, open_direct, size};
-use crate::wire::{Extent, ImageSpec, MAX_IMAGE_BYTES, MAX_IMAGES};
+use crate::wire::{ImageExtent, ImageSpec, MAX_IMAGE_BYTES, MAX_IMAGES};
 
 /// How long it may take to notice that a file in a crowded directory has grown into an image.
 const LISTING_LIFETIME: Duration = Duration::from_secs(60);
@@ -32,7 +32,7 @@ const MAX_HOLE_CHUNKS: u64 = 64;
 const PROBE_BYTES: u64 = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
-pub enum SourceError {
+pub enum SourceImageError {
     #[error("cannot copy the volumes: {} is missing\nhint: put it back, or move the VM to a copy that is in sync", word(.0))]
     Missing(PathBuf),
     #[error(
@@ -57,7 +57,7 @@ pub enum SourceError {
 
 /// The identity and the last change of each image. Any write, resize or replacement changes it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Stamp(Vec<(String, u64, u64, [i64; 2])>);
+pub struct ImageStamp(Vec<(String, u64, u64, [i64; 2])>);
 
 struct Image {
     spec: ImageSpec,
@@ -70,7 +70,7 @@ struct Image {
 
 impl Image {
     /// Returns the file, after opening it if necessary. Another file of the same name is refused.
-    fn open(&mut self, directory: &Path) -> Result<&File, SourceError> {
+    fn open(&mut self, directory: &Path) -> Result<&File, SourceImageError> {
         if let Some(file) = self.file.take() {
             return Ok(self.file.insert(file));
         }
@@ -79,9 +79,9 @@ impl Image {
             Ok((found, file)) if self.inode.map_or(found.len() == self.spec.bytes, |inode| found.ino() == inode) => {
                 Ok(self.file.insert(file))
             }
-            Ok(_) => Err(SourceError::Replaced(self.spec.name.clone())),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(SourceError::Missing(path)),
-            Err(source) => Err(SourceError::Read { path, source }),
+            Ok(_) => Err(SourceImageError::Replaced(self.spec.name.clone())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(SourceImageError::Missing(path)),
+            Err(source) => Err(SourceImageError::Read { path, source }),
         }
     }
 
@@ -90,16 +90,16 @@ impl Image {
     }
 }
 
-pub struct Source {
+pub struct SourceImages {
     directory: PathBuf,
     images: Vec<Image>,
     buffer: ChunkBuffer,
 }
 
 /// The start of a range of chunks: either a hole, or one chunk that may have data.
-pub struct Piece {
+pub struct SourcePiece {
     pub chunks: Range<u64>,
-    pub extent: Extent,
+    pub extent: ImageExtent,
     pub is_hole: bool,
 }
 
@@ -119,15 +119,21 @@ struct Listing {
 
 impl Surveyor {
     /// Returns the note of the volumes of generation `since`, with their current images. None may be missing.
-    pub fn survey(&self, volumes: &VolumeDir, instance: &InstanceId, since: Generation) -> Result<Note, SourceError> {
+    pub fn survey(
+        &self,
+        volumes: &VolumeDir,
+        instance: &InstanceId,
+        since: Generation,
+    ) -> Result<Note, SourceImageError> {
         let directory = volumes.path(&instance.to_string());
-        let mut note = volumes.note_since(instance, since).ok_or_else(|| SourceError::Missing(directory.clone()))?;
+        let mut note =
+            volumes.note_since(instance, since).ok_or_else(|| SourceImageError::Missing(directory.clone()))?;
         let images = self.disks(volumes, instance)?;
         if let Some(missing) = note.used_images().find(|image| !images.contains(*image)) {
-            return Err(SourceError::Missing(directory.join(missing)));
+            return Err(SourceImageError::Missing(directory.join(missing)));
         }
         note.images = images;
-        if note.images.is_empty() { Err(SourceError::Missing(directory)) } else { Ok(note) }
+        if note.images.is_empty() { Err(SourceImageError::Missing(directory)) } else { Ok(note) }
     }
 
     fn disks(&self, volumes: &VolumeDir, instance: &InstanceId) -> Result<BTreeSet<String>, VolumesError> {
@@ -148,11 +154,11 @@ impl Surveyor {
     }
 }
 
-impl Stamp {
-    pub fn of(directory: &Path, note: &Note) -> Result<Self, SourceError> {
+impl ImageStamp {
+    pub fn of(directory: &Path, note: &Note) -> Result<Self, SourceImageError> {
         let stamp = |name: &String| {
             let path = directory.join(name);
-            let file = fs::symlink_metadata(&path).map_err(|source| SourceError::Read { path, source })?;
+            let file = fs::symlink_metadata(&path).map_err(|source| SourceImageError::Read { path, source })?;
             Ok(Self::entry(name, &file))
         };
         note.images.iter().map(stamp).collect::<Result<_, _>>().map(Self)
@@ -181,8 +187,9 @@ impl Stamp {
 }
 
 /// Checks that `directory` has no image that is a symlink or a hidden file, and no subdirectory with data.
-fn check_copyable(directory: &Path, note: &Note) -> Result<(), SourceError> {
-    let entries = fs::read_dir(directory).map_err(|source| SourceError::Read { path: directory.to_owned(), source })?;
+fn check_copyable(directory: &Path, note: &Note) -> Result<(), SourceImageError> {
+    let entries =
+        fs::read_dir(directory).map_err(|source| SourceImageError::Read { path: directory.to_owned(), source })?;
     for entry in entries.flatten() {
         let Ok(kind) = entry.file_type() else { continue };
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -194,24 +201,24 @@ fn check_copyable(directory: &Path, note: &Note) -> Result<(), SourceError> {
             && !is_reserved(&name)
             && fs::read_dir(&path).is_ok_and(|mut files| files.next().is_some());
         if is_unsupported_image || is_data_directory {
-            return Err(SourceError::Unsupported(path));
+            return Err(SourceImageError::Unsupported(path));
         }
     }
     Ok(())
 }
 
-impl Source {
+impl SourceImages {
     /// Opens the images in `note`. It refuses a directory with data that a copy would leave behind.
-    pub fn open(directory: &Path, note: &Note) -> Result<Self, SourceError> {
+    pub fn open(directory: &Path, note: &Note) -> Result<Self, SourceImageError> {
         check_copyable(directory, note)?;
 
         let mut source = Self { directory: directory.to_owned(), images: Vec::new(), buffer: ChunkBuffer::new() };
         for name in &note.images {
             let path = directory.join(name);
             let opened = open_direct(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
-            let (bytes, file) = opened.map_err(|error| SourceError::Read { path, source: error })?;
+            let (bytes, file) = opened.map_err(|error| SourceImageError::Read { path, source: error })?;
             if source.images.len() == MAX_IMAGES || bytes > MAX_IMAGE_BYTES {
-                return Err(SourceError::TooLarge);
+                return Err(SourceImageError::TooLarge);
             }
 
             source.images.push(Image {
@@ -225,7 +232,7 @@ impl Source {
     }
 
     /// Opens the images of a running hypervisor, whose files had `stamp`. Those that it alone still has stay closed.
-    pub fn of_hypervisor(directory: &Path, images: &[ImageSpec], stamp: Option<&Stamp>) -> Self {
+    pub fn of_hypervisor(directory: &Path, images: &[ImageSpec], stamp: Option<&ImageStamp>) -> Self {
         let mut source = Self { directory: directory.to_owned(), images: Vec::new(), buffer: ChunkBuffer::new() };
         for spec in images {
             let inode = stamp.and_then(|stamp| stamp.inode_of(&spec.name));
@@ -242,7 +249,7 @@ impl Source {
     }
 
     /// Opens the images that are closed, which an operator may have put back.
-    pub fn open_all(&mut self) -> Result<(), SourceError> {
+    pub fn open_all(&mut self) -> Result<(), SourceImageError> {
         self.images.iter_mut().try_for_each(|image| image.open(&self.directory).map(|_| ()))
     }
 
@@ -252,9 +259,9 @@ impl Source {
     }
 
     /// Returns the stamp of the open files, which a restore may have replaced in the directory.
-    pub fn stamp(&self) -> Option<Stamp> {
-        let entry = |image: &Image| Some(Stamp::entry(&image.spec.name, &image.metadata()?));
-        self.images.iter().filter(|image| image.file.is_some()).map(entry).collect::<Option<_>>().map(Stamp)
+    pub fn stamp(&self) -> Option<ImageStamp> {
+        let entry = |image: &Image| Some(ImageStamp::entry(&image.spec.name, &image.metadata()?));
+        self.images.iter().filter(|image| image.file.is_some()).map(entry).collect::<Option<_>>().map(ImageStamp)
     }
 
     /// Returns whether the open image `name` is the file that has this name now.
@@ -280,7 +287,7 @@ impl Source {
         self.images.iter().map(allocated).sum()
     }
 
-    pub fn chunks_of(&self, extent: Extent) -> Range<u64> {
+    pub fn chunks_of(&self, extent: ImageExtent) -> Range<u64> {
         let chunks = covering(extent.offset, extent.bytes);
         let first = self.images[extent.image].first_chunk;
         first + chunks.start..first + chunks.end
@@ -289,7 +296,7 @@ impl Source {
     /// Returns the chunks of the image `name`, or all if there is no such image.
     pub fn chunks_of_image(&self, name: &str) -> Range<u64> {
         let found = self.images.iter().position(|image| image.spec.name == name);
-        let whole = |image: usize| Extent { image, offset: 0, bytes: self.images[image].spec.bytes };
+        let whole = |image: usize| ImageExtent { image, offset: 0, bytes: self.images[image].spec.bytes };
         found.map_or(0..self.chunks(), |image| self.chunks_of(whole(image)))
     }
 
@@ -302,7 +309,7 @@ impl Source {
     }
 
     /// Returns the first piece of a non-empty range.
-    pub fn piece(&self, chunks: &Range<u64>) -> Piece {
+    pub fn piece(&self, chunks: &Range<u64>) -> SourcePiece {
         let image = self.image_of(chunks.start);
         let Image { spec, file, first_chunk, .. } = &self.images[image];
         let offset = (chunks.start - first_chunk) * CHUNK_BYTES;
@@ -313,12 +320,12 @@ impl Source {
             (data - offset) / CHUNK_BYTES
         };
         let count = holes.clamp(1, MAX_HOLE_CHUNKS.min(chunks.end - chunks.start));
-        let extent = Extent { image, offset, bytes: (count * CHUNK_BYTES).min(spec.bytes - offset) };
-        Piece { chunks: chunks.start..chunks.start + count, extent, is_hole: holes > 0 }
+        let extent = ImageExtent { image, offset, bytes: (count * CHUNK_BYTES).min(spec.bytes - offset) };
+        SourcePiece { chunks: chunks.start..chunks.start + count, extent, is_hole: holes > 0 }
     }
 
     /// Returns whether an extent reads as zeros. Holes do not tell: a file system frees only its whole blocks.
-    pub fn is_discarded(&mut self, Extent { image, mut offset, bytes }: Extent) -> bool {
+    pub fn is_discarded(&mut self, ImageExtent { image, mut offset, bytes }: ImageExtent) -> bool {
         let Ok(file) = self.images[image].open(&self.directory) else { return false };
         let end = offset + bytes;
         loop {
@@ -336,10 +343,10 @@ impl Source {
     }
 
     /// Reads a piece, which is empty for a hole.
-    pub fn read(&mut self, piece: &Piece) -> Result<&[u8], SourceError> {
+    pub fn read(&mut self, piece: &SourcePiece) -> Result<&[u8], SourceImageError> {
         let image = &mut self.images[piece.extent.image];
         let file = image.open(&self.directory)?;
         let read = self.buffer.read(file, piece.extent.offset, if piece.is_hole { 0 } else { piece.extent.bytes });
-        read.map_err(|source| SourceError::Read { path: self.directory.join(&image.spec.name), source })
+        read.map_err(|source| SourceImageError::Read { path: self.directory.join(&image.spec.name), source })
     }
 }

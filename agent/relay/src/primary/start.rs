@@ -6,9 +6,9 @@
 
 use std::os::unix::net::UnixStream;
 
-use blixard_host::relay::{Response, write_line};
+use blixard_host::relay::{ControlResponse, write_line};
 use blixard_host::run_dir;
-use blixard_host::volumes::watch::Event;
+use blixard_host::volumes::watch::WatchEvent;
 use blixard_model::replication::Guard;
 use blixard_sys::error_chain;
 
@@ -24,7 +24,7 @@ impl Primary<'_> {
         let can_resume = !self.replicas.is_empty() && self.worker.activity() != Activity::Idle;
         if can_resume && self.are_guarantees_intact() && self.store() && run_dir::write(&path, &()).is_ok() {
             self.guest.is_held = true;
-            _ = write_line(&launcher, &self.record_start(Response::StartPaused));
+            _ = write_line(&launcher, &self.record_start(ControlResponse::StartPaused));
         } else {
             self.worker.mailbox.lock().diverging.push(launcher);
         }
@@ -45,21 +45,23 @@ impl Primary<'_> {
         if clients.is_empty() {
             return;
         }
-        let response = self.record_start(Response::Done);
+        let response = self.record_start(ControlResponse::Done);
         for client in clients {
             _ = write_line(&client, &response);
         }
     }
 
     /// Returns `permission` once the start is recorded. A launcher grows a shortened image, so it must not run otherwise.
-    fn record_start(&mut self, permission: Response) -> Response {
+    fn record_start(&mut self, permission: ControlResponse) -> ControlResponse {
         self.guest.has_allowed_start = true;
         if let Err(error) = self.withdraw_orderly_stop() {
-            return Response::Failed(error_chain(&error));
+            return ControlResponse::Failed(error_chain(&error));
         }
-        match self.record_difference().and_then(|()| self.record_event(Event::Start)) {
+        match self.record_difference().and_then(|()| self.record_event(WatchEvent::Start)) {
             Ok(_) => permission,
-            Err(error) => Response::Failed(format!("its volumes differ from their copy: {}", error_chain(&error))),
+            Err(error) => {
+                ControlResponse::Failed(format!("its volumes differ from their copy: {}", error_chain(&error)))
+            }
         }
     }
 

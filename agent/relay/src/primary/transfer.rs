@@ -7,19 +7,19 @@ use blixard_model::replication::Guard;
 use blixard_sys::error_chain;
 
 use super::Primary;
-use super::guest::Tracking;
-use super::link::Purpose;
-use super::nbd::{Kind, Server};
-use super::replica::{PendingWrite, Replica};
-use super::source::Source;
+use super::guest::ChangeTracking;
+use super::link::RequestPurpose;
+use super::nbd::{Kind, NbdServer};
+use super::replica::{PendingWrite, PrimaryReplica};
+use super::source::SourceImages;
 use crate::qemu::Activity;
-use crate::wire::{Durability, Receipt, Request, Response};
+use crate::wire::{Durability, Receipt, ReplicationRequest, ReplicationResponse};
 
 /// No further writes are read while a standby has not acknowledged this many bytes, or requests.
 const MAX_PENDING_BYTES: u64 = 8 << 20;
 const MAX_PENDING_REQUESTS: usize = 1024;
 
-impl Replica {
+impl PrimaryReplica {
     fn accepts_writes(&self) -> bool {
         match self.connection.link().filter(|link| link.is_open) {
             Some(link) => link.guest_bytes < MAX_PENDING_BYTES && link.pending.len() < MAX_PENDING_REQUESTS,
@@ -40,7 +40,7 @@ impl Replica {
     }
 
     /// Sends a guest's write, and returns true. Without a connection, leaves it to the next resync.
-    fn pass_on(&mut self, pending: &PendingWrite, data: &[u8], source: Option<&mut Source>) -> bool {
+    fn pass_on(&mut self, pending: &PendingWrite, data: &[u8], source: Option<&mut SourceImages>) -> bool {
         let write = pending.write;
         let (link, source) = match (self.connection.link_mut().filter(|link| link.is_open), source) {
             (Some(link), Some(source)) => (link, source),
@@ -51,10 +51,10 @@ impl Replica {
         };
 
         let request = match write.kind {
-            Kind::Data => Request::Write(write.extent),
+            Kind::Data => ReplicationRequest::Write(write.extent),
             // The image has kept the data, and so does the copy.
-            Kind::Discard if !source.is_discarded(write.extent) => Request::Ping,
-            Kind::Discard | Kind::Zeros => Request::Zero(write.extent),
+            Kind::Discard if !source.is_discarded(write.extent) => ReplicationRequest::Ping,
+            Kind::Discard | Kind::Zeros => ReplicationRequest::Zero(write.extent),
         };
         link.guest_bytes += data.len() as u64;
 
@@ -63,9 +63,9 @@ impl Replica {
             && self.guard.may_diverge()
             && link.resync.as_ref().is_some_and(|resync| resync.may_write_behind(link.pending.len(), Instant::now()));
         let purpose = if is_behind {
-            Purpose::WriteBehind { chunks: source.chunks_of(write.extent), bytes: write.extent.bytes }
+            RequestPurpose::WriteBehind { chunks: source.chunks_of(write.extent), bytes: write.extent.bytes }
         } else {
-            Purpose::Guest(pending.clone())
+            RequestPurpose::Guest(pending.clone())
         };
         link.send(request, data, purpose);
 
@@ -83,14 +83,18 @@ impl Replica {
 impl Primary<'_> {
     /// Returns whether a write that is read now can be passed on or acknowledged. Otherwise it waits in its socket.
     pub(super) fn accepts_writes(&self) -> bool {
-        self.replicas.iter().all(Replica::accepts_writes)
+        self.replicas.iter().all(PrimaryReplica::accepts_writes)
     }
 
     /// Moves data in both directions. Returns whether a connection or a guarantee has changed.
     pub(super) fn transfer(&mut self) -> bool {
         let phases = |primary: &Self| {
-            let is_connected = primary.guest.server.as_ref().is_some_and(Server::has_clients);
-            (is_connected, primary.replicas.first().map(Replica::phase), primary.replicas.get(1).map(Replica::phase))
+            let is_connected = primary.guest.server.as_ref().is_some_and(NbdServer::has_clients);
+            (
+                is_connected,
+                primary.replicas.first().map(PrimaryReplica::phase),
+                primary.replicas.get(1).map(PrimaryReplica::phase),
+            )
         };
         let before = phases(self);
 
@@ -163,10 +167,10 @@ impl Primary<'_> {
             let Some((response, payload)) = link.channel.next()? else { break };
             let receipt = Receipt::decode(payload);
             match response {
-                Response::Denied(denial) => {
+                ReplicationResponse::Denied(denial) => {
                     self.replicas[index].handle_denial(denial, self.worker.settings().stall_timeout);
                 }
-                Response::Failed(message) => self.replicas[index].handle_failure(&message),
+                ReplicationResponse::Failed(message) => self.replicas[index].handle_failure(&message),
                 response => self.complete_request(index, &response, receipt)?,
             }
         }
@@ -174,16 +178,16 @@ impl Primary<'_> {
     }
 
     /// Completes the oldest pending request of a replica, to which `response` belongs.
-    fn complete_request(&mut self, index: usize, response: &Response, receipt: Receipt) -> io::Result<()> {
+    fn complete_request(&mut self, index: usize, response: &ReplicationResponse, receipt: Receipt) -> io::Result<()> {
         let replica = &mut self.replicas[index];
         let Some(link) = replica.connection.link_mut() else { return Ok(()) };
 
         let is_expected = match link.pending.front() {
-            Some((_, Purpose::Hello(_))) => matches!(response, Response::Welcome(_)),
-            Some((_, Purpose::Compare(_) | Purpose::Verify(_))) => {
-                matches!(response, Response::Done | Response::Differs)
+            Some((_, RequestPurpose::Hello(_))) => matches!(response, ReplicationResponse::Welcome(_)),
+            Some((_, RequestPurpose::Compare(_) | RequestPurpose::Verify(_))) => {
+                matches!(response, ReplicationResponse::Done | ReplicationResponse::Differs)
             }
-            Some(_) => *response == Response::Done,
+            Some(_) => *response == ReplicationResponse::Done,
             None => false,
         };
         if !is_expected {
@@ -198,42 +202,44 @@ impl Primary<'_> {
         }
 
         let (sent_at, purpose) = link.pending.pop_front().expect("the request was checked above");
-        if let (Some(resync), Purpose::Guest(_) | Purpose::WriteBehind { .. }) = (&mut link.resync, &purpose) {
+        if let (Some(resync), RequestPurpose::Guest(_) | RequestPurpose::WriteBehind { .. }) =
+            (&mut link.resync, &purpose)
+        {
             resync.write_behind.complete(sent_at, Instant::now());
         }
 
-        let differs = *response == Response::Differs;
+        let differs = *response == ReplicationResponse::Differs;
         match (purpose, response) {
-            (Purpose::Hello(lineage), Response::Welcome(content)) => {
+            (RequestPurpose::Hello(lineage), ReplicationResponse::Welcome(content)) => {
                 self.open_link(index, lineage, *content, receipt);
                 self.send_changed_history(index);
             }
-            (Purpose::Guest(pending), _) => {
+            (RequestPurpose::Guest(pending), _) => {
                 if pending.write.kind == Kind::Data {
                     link.guest_bytes -= pending.write.extent.bytes;
                 }
                 pending.complete(self.guest.server.as_mut());
             }
-            (Purpose::WriteBehind { bytes, .. }, _) => link.guest_bytes -= bytes,
-            (Purpose::Compare(chunks) | Purpose::Repair(chunks), _) => {
+            (RequestPurpose::WriteBehind { bytes, .. }, _) => link.guest_bytes -= bytes,
+            (RequestPurpose::Compare(chunks) | RequestPurpose::Repair(chunks), _) => {
                 if let Some(resync) = &mut link.resync {
                     resync.complete(differs.then_some(chunks));
                 }
             }
-            (Purpose::Verify(chunks), _) => {
+            (RequestPurpose::Verify(chunks), _) => {
                 if let Some(verification) = &mut link.verification {
                     verification.complete(differs.then_some(chunks));
                 }
             }
-            (Purpose::Finish, _) if link.tracking == Tracking::Untracked => {
+            (RequestPurpose::Finish, _) if link.tracking == ChangeTracking::Untracked => {
                 link.resync = None;
                 replica.is_precopied = true;
             }
-            (Purpose::Finish, _) => {
+            (RequestPurpose::Finish, _) => {
                 link.resync = None;
                 self.guarantee(index);
             }
-            (Purpose::Hello(_) | Purpose::Other, _) => {}
+            (RequestPurpose::Hello(_) | RequestPurpose::Other, _) => {}
         }
         Ok(())
     }

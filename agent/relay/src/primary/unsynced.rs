@@ -3,14 +3,14 @@
 
 use std::ops::Range;
 
-use crate::chunks::Chunks;
+use crate::chunks::ChunkSet;
 
 #[derive(Default)]
 pub struct Unsynced {
     /// The chunks that were sent before those of `recent`, within the first `earlier_requests` of the connection.
-    earlier: Chunks,
+    earlier: ChunkSet,
     earlier_requests: u64,
-    recent: Chunks,
+    recent: ChunkSet,
 }
 
 impl Unsynced {
@@ -29,13 +29,13 @@ impl Unsynced {
     }
 
     /// Begins a new connection, whose first sync covers the chunks so far. Returns them.
-    pub fn carry_over(&mut self) -> Chunks {
+    pub fn carry_over(&mut self) -> ChunkSet {
         let chunks = std::mem::take(self).into_chunks();
         self.recent = chunks.clone();
         chunks
     }
 
-    fn into_chunks(mut self) -> Chunks {
+    fn into_chunks(mut self) -> ChunkSet {
         self.earlier.append(&mut self.recent);
         self.earlier
     }
@@ -55,9 +55,9 @@ mod tests {
             }
             unsynced.into_chunks()
         };
-        assert_eq!(remaining(&[0, 0, 0, 0]), Chunks::from(1..5));
-        assert_eq!(remaining(&[0, 1, 2, 3]), Chunks::from(4..5));
-        assert_eq!(remaining(&[0, 0, 2, 2]), Chunks::from(2..5));
-        assert_eq!(remaining(&[0, 0, 0, 4]), Chunks::default());
+        assert_eq!(remaining(&[0, 0, 0, 0]), ChunkSet::from(1..5));
+        assert_eq!(remaining(&[0, 1, 2, 3]), ChunkSet::from(4..5));
+        assert_eq!(remaining(&[0, 0, 2, 2]), ChunkSet::from(2..5));
+        assert_eq!(remaining(&[0, 0, 0, 4]), ChunkSet::default());
     }
 }

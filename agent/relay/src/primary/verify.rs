@@ -9,22 +9,22 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_host::relay::{Comparison, Progress, Response, write_line};
+use blixard_host::relay::{Comparison, ControlResponse, ReplicationProgress, write_line};
 use blixard_host::shell::word;
 use blixard_model::replication::Guard;
 use blixard_model::types::Timestamp;
 use blixard_sys::{error_chain, wall_clock};
 
-use super::guest::Tracking;
-use super::link::{Link, Purpose};
-use super::replica::Replica;
+use super::guest::ChangeTracking;
+use super::link::{RequestPurpose, StandbyLink};
+use super::replica::PrimaryReplica;
 use super::resync::window;
-use super::source::SourceError;
+use super::source::SourceImageError;
 use super::{PROGRESS_INTERVAL, Primary};
-use crate::chunks::{CHUNK_BYTES, Chunks};
+use crate::chunks::{CHUNK_BYTES, ChunkSet};
 use crate::image::digest;
 use crate::service::lock;
-use crate::wire::Request;
+use crate::wire::ReplicationRequest;
 
 const ROUNDS: u32 = 5;
 /// The pause after a round, in which the writes that were in progress arrive.
@@ -45,11 +45,11 @@ enum Requester {
 pub struct Verification {
     requester: Requester,
     round: u32,
-    remaining: Chunks,
+    remaining: ChunkSet,
     pending: usize,
-    differing: Chunks,
+    differing: ChunkSet,
     /// The chunks that the guest has written since the round began.
-    written: Chunks,
+    written: ChunkSet,
     /// When the pause after this round ends.
     pause_until: Option<Instant>,
     reported_at: Instant,
@@ -61,10 +61,10 @@ impl Verification {
         Self {
             requester,
             round: 1,
-            remaining: Chunks::from(0..chunks),
+            remaining: ChunkSet::from(0..chunks),
             pending,
-            differing: Chunks::default(),
-            written: Chunks::default(),
+            differing: ChunkSet::default(),
+            written: ChunkSet::default(),
             pause_until: None,
             reported_at: Instant::now(),
             not_before: Instant::now(),
@@ -89,28 +89,28 @@ impl Verification {
     }
 
     pub fn next_step(&self) -> Option<Instant> {
-        let window = if self.is_scheduled() { 1 } else { window(Tracking::Mirrored) };
+        let window = if self.is_scheduled() { 1 } else { window(ChangeTracking::Mirrored) };
         (self.remaining.count() > 0 && self.pending < window).then_some(self.not_before)
     }
 
     fn abandon(&mut self) {
         self.requester = Requester::Nobody;
-        self.remaining = Chunks::default();
+        self.remaining = ChunkSet::default();
     }
 
     pub fn abort(self) {
         let why = "cannot compare the volumes with their copy: the connection to the standby has ended";
-        self.respond(&Response::Failed(why.to_owned()));
+        self.respond(&ControlResponse::Failed(why.to_owned()));
     }
 
     /// Returns false if the user has gone.
-    fn respond(&self, response: &Response) -> bool {
+    fn respond(&self, response: &ControlResponse) -> bool {
         !matches!(&self.requester, Requester::User(client) if write_line(client, response).is_err())
     }
 }
 
 /// Returns the connection on which copies are compared.
-fn first_link(replicas: &mut [Replica]) -> Option<&mut Link> {
+fn first_link(replicas: &mut [PrimaryReplica]) -> Option<&mut StandbyLink> {
     replicas.first_mut()?.connection.link_mut()
 }
 
@@ -129,7 +129,10 @@ impl Primary<'_> {
         if now - verification.reported_at >= PROGRESS_INTERVAL {
             let remaining_bytes = (verification.remaining.count() * CHUNK_BYTES).min(source.bytes());
             verification.reported_at = now;
-            if !verification.respond(&Response::Progress(Progress { remaining_bytes, total_bytes: source.bytes() })) {
+            if !verification.respond(&ControlResponse::Progress(ReplicationProgress {
+                remaining_bytes,
+                total_bytes: source.bytes(),
+            })) {
                 verification.abandon();
             }
         }
@@ -145,7 +148,7 @@ impl Primary<'_> {
             }
             if verification.round < ROUNDS {
                 verification.remaining = std::mem::take(&mut verification.differing);
-                verification.written = Chunks::default();
+                verification.written = ChunkSet::default();
                 verification.round += 1;
                 verification.pause_until = None;
                 return;
@@ -167,7 +170,7 @@ impl Primary<'_> {
     /// Returns whether a copy in sync is about to have a connection again, as after a handover. A request waits for that.
     pub(super) fn is_reconnecting(&self) -> bool {
         let timeout = self.worker.settings().stall_timeout;
-        let is_due = |replica: &Replica| {
+        let is_due = |replica: &PrimaryReplica| {
             matches!(replica.guard, Guard::Held(_)) && !replica.is_open() && replica.backoff.failing_for() < timeout
         };
         self.is_mirrored() && self.replicas.first().is_some_and(is_due)
@@ -189,7 +192,7 @@ impl Primary<'_> {
             _ if is_mirrored => "the copy is not in sync\nhint: wait for the resync, which compares it too",
             _ => "the VM is not running under QEMU\nhint: start the VM",
         };
-        _ = write_line(&client, &Response::Failed(format!("cannot compare the volumes with their copy: {why}")));
+        _ = write_line(&client, &ControlResponse::Failed(format!("cannot compare the volumes with their copy: {why}")));
     }
 
     fn follow_schedule(&mut self) {
@@ -250,7 +253,7 @@ impl Primary<'_> {
         let mut images = BTreeSet::new();
         let mut chunks = verification.differing.clone();
         while let Some(Range { start, .. }) = chunks.first() {
-            if Chunks::from(start..start + 1).count_shared(&verification.written) == 0 {
+            if ChunkSet::from(start..start + 1).count_shared(&verification.written) == 0 {
                 images.insert(source.name_of(start).to_owned());
             }
             chunks.remove_before(start + 1);
@@ -268,7 +271,7 @@ impl Primary<'_> {
             tracing::info!(instance = %self.worker.instance, busy_bytes, "a copy matches its volumes");
         }
 
-        verification.respond(&Response::Verified(comparison));
+        verification.respond(&ControlResponse::Verified(comparison));
         self.record_comparison();
     }
 
@@ -286,9 +289,9 @@ impl Primary<'_> {
             Ok(data) => digest(data),
             Err(error) => {
                 // The copy stays in sync, because it has the data that this disk has lost.
-                verification.respond(&Response::Failed(error_chain(&error)));
+                verification.respond(&ControlResponse::Failed(error_chain(&error)));
                 verification.abandon();
-                if let SourceError::Read { path, source } = error {
+                if let SourceImageError::Read { path, source } = error {
                     self.unreadable = Some(format!("{} cannot be read: {source}", word(path)));
                 }
                 return self.record_comparison();
@@ -300,6 +303,6 @@ impl Primary<'_> {
         if verification.is_scheduled() && !piece.is_hole {
             verification.not_before = Instant::now() + SCHEDULED_CHUNK_TIME;
         }
-        link.send(Request::Compare(piece.extent, digest), &[], Purpose::Verify(piece.chunks));
+        link.send(ReplicationRequest::Compare(piece.extent, digest), &[], RequestPurpose::Verify(piece.chunks));
     }
 }

@@ -16,7 +16,7 @@ use blixard_sys::durable;
 use rustix::fs::OFlags;
 
 use super::Primary;
-use super::replica::Replica;
+use super::replica::PrimaryReplica;
 use crate::checksummed;
 use crate::wire::Watermark;
 use crate::worker::Worker;
@@ -51,7 +51,7 @@ impl Primary<'_> {
 
         let Watermarks { is_due, began_at, advance: running } = &self.watermarks;
         let is_busy = running.is_some() || began_at.is_some_and(|at| at.elapsed() < INTERVAL);
-        if *is_due && !is_busy && self.replicas.iter().any(Replica::is_open) {
+        if *is_due && !is_busy && self.replicas.iter().any(PrimaryReplica::is_open) {
             let path = path(self.worker);
             let known = self.state.watermark;
             let running = self.worker.mailbox.spawn(move || advance(&path, known));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_host::volumes::watch::{Fingerprint, fingerprints};
-use blixard_model::replication::Content;
+use blixard_model::replication::CopyContent;
 use serde::{Deserialize, Serialize};
 
 use super::Copy;
@@ -40,6 +40,6 @@ impl Copy {
 
         let lineage = stored.lineage?;
         let images = fingerprints(&self.images(), stored.images.iter().map(|image| &image.name));
-        Some(Closed { name, lineage, is_partial: stored.record.content == Content::Partial, images })
+        Some(Closed { name, lineage, is_partial: stored.record.content == CopyContent::Partial, images })
     }
 }

@@ -20,9 +20,9 @@ use blixard_host::files::{FileIdentity, open_file};
 use blixard_host::run_dir::FileError;
 use blixard_host::volumes::VolumesError;
 use blixard_host::volumes::note::Note;
-use blixard_host::volumes::set_aside::Reason;
+use blixard_host::volumes::set_aside::SetAsideReason;
 use blixard_host::volumes::watch::Fork;
-use blixard_model::replication::{Content, CopyMode, CopyRecord, StandbyOrder};
+use blixard_model::replication::{CopyContent, CopyMode, CopyRecord, StandbyOrder};
 use blixard_model::types::{Attempt, Generation, Hash, Timestamp};
 use blixard_sys::{durable, wall_clock};
 use rustix::fs::OFlags;
@@ -40,7 +40,7 @@ const RECORD: &str = "copy.json";
 const POSITION: &str = "position";
 
 #[derive(Debug, thiserror::Error)]
-pub enum CopyError {
+pub enum StandbyCopyError {
     #[error("cannot write the copy in {}\nhint: check the standby's disk and its free space", path.display())]
     Write { path: PathBuf, source: io::Error },
     #[error("cannot read {}\nhint: check the standby's disk", path.display())]
@@ -68,7 +68,7 @@ pub enum CopyError {
 }
 
 /// A resync is repeated without a command, so a full disk has its own hint.
-impl From<SpaceError> for CopyError {
+impl From<SpaceError> for StandbyCopyError {
     fn from(error: SpaceError) -> Self {
         match error {
             SpaceError::Insufficient { path, needed, free } => Self::Full { path, needed, free },
@@ -125,7 +125,8 @@ struct Encoded {
 
 impl From<Stored> for Encoded {
     fn from(mut stored: Stored) -> Self {
-        let undo_at = if stored.record.content == Content::Partial { stored.record.complete_at.take() } else { None };
+        let undo_at =
+            if stored.record.content == CopyContent::Partial { stored.record.complete_at.take() } else { None };
         Self { undo_at, stored }
     }
 }
@@ -154,18 +155,18 @@ pub struct Copy {
 
 impl Copy {
     /// Loads an instance's copy, which need not exist, and completes what a crash has interrupted.
-    pub fn load(worker: &Worker) -> Result<Self, CopyError> {
+    pub fn load(worker: &Worker) -> Result<Self, StandbyCopyError> {
         let directory = worker.settings().volumes.standby_path(&worker.instance);
         let path = directory.join(RECORD);
         let mut is_unrecorded = false;
         let stored = match fs::read(&path) {
             // Images are created after their record, so any that exist have lost it.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Stored { has_remains: true, ..Stored::default() },
-            Err(source) => return Err(CopyError::Read { path, source }),
+            Err(source) => return Err(StandbyCopyError::Read { path, source }),
             Ok(bytes) => match serde_json::from_slice::<Encoded>(&bytes) {
                 Ok(encoded) => encoded.into(),
                 // The record is valid JSON, so a later release may have written it.
-                Err(source) if source.is_data() => return Err(CopyError::Record { path, source }),
+                Err(source) if source.is_data() => return Err(StandbyCopyError::Record { path, source }),
                 Err(_) => {
                     is_unrecorded = true;
                     Stored { has_remains: true, ..Stored::default() }
@@ -191,7 +192,7 @@ impl Copy {
         } else if copy.record().has_lost_writes(worker.boot) {
             let crashed_lineage = copy.stored.lineage;
             copy.stored = Stored { crashed_lineage, ..copy.after_lost_writes()? };
-        } else if copy.record().content != Content::Sealed && copy.images().exists() {
+        } else if copy.record().content != CopyContent::Sealed && copy.images().exists() {
             let used_at = copy.modified_at().max(copy.record().complete_at.unwrap_or_default());
             // A full disk leaves the record unchanged, which is safe.
             _ = copy.close(used_at);
@@ -220,7 +221,7 @@ impl Copy {
     /// Gives up a damaged copy. Its remains are kept until a resync replaces them.
     pub fn forget(&mut self, worker: &Worker) {
         let has_remains = self.record().held_at().is_some();
-        if has_remains && self.record().content == Content::Partial {
+        if has_remains && self.record().content == CopyContent::Partial {
             let intact: Vec<_> = self.stored.images.iter().filter(|image| self.is_intact(image)).cloned().collect();
             // The remains count as unclean, whether or not this succeeds.
             _ = undo::roll_back(&self.undo(), &self.images(), &intact);
@@ -270,14 +271,14 @@ impl Copy {
     }
 
     /// Returns the last watermark that a primary has sent.
-    pub fn watermark(&self) -> Result<Option<Watermark>, CopyError> {
+    pub fn watermark(&self) -> Result<Option<Watermark>, StandbyCopyError> {
         let path = self.directory.join(POSITION);
-        PositionFile::read_watermark(&path).map_err(|source| CopyError::Read { path, source })
+        PositionFile::read_watermark(&path).map_err(|source| StandbyCopyError::Read { path, source })
     }
 
-    pub fn error(&self) -> impl Fn(io::Error) -> CopyError + use<> {
+    pub fn error(&self) -> impl Fn(io::Error) -> StandbyCopyError + use<> {
         let path = self.directory.clone();
-        move |source| CopyError::Write { path: path.clone(), source }
+        move |source| StandbyCopyError::Write { path: path.clone(), source }
     }
 
     pub fn create(&self) -> io::Result<()> {
@@ -286,7 +287,7 @@ impl Copy {
     }
 
     /// Durably changes the record. If that fails, the record stays as it was.
-    pub fn update(&mut self, change: impl FnOnce(&mut Stored)) -> Result<(), CopyError> {
+    pub fn update(&mut self, change: impl FnOnce(&mut Stored)) -> Result<(), StandbyCopyError> {
         let mut stored = self.stored.clone();
         change(&mut stored);
         // An earlier record must not replace this one.
@@ -299,7 +300,7 @@ impl Copy {
     }
 
     /// Changes the note in the background, so that no write of the guest waits for it. [`Self::update`] does wait.
-    pub fn store_note(&mut self, note: Note) -> Result<(), CopyError> {
+    pub fn store_note(&mut self, note: Note) -> Result<(), StandbyCopyError> {
         // A new runner must be on disk before any of its writes.
         if note.runner_history != self.stored.note.runner_history {
             return self.update(|stored| stored.note = note);
@@ -314,19 +315,19 @@ impl Copy {
     }
 
     /// Writes the note again if that has failed in the background.
-    pub fn check_note(&mut self) -> Result<(), CopyError> {
+    pub fn check_note(&mut self) -> Result<(), StandbyCopyError> {
         if self.note_writer.as_ref().is_some_and(JoinHandle::is_finished) { self.update(|_| {}) } else { Ok(()) }
     }
 
     /// Syncs the images. After an error, the kernel may have dropped any of the unsynced writes.
-    pub fn sync(&mut self) -> Result<(), CopyError> {
+    pub fn sync(&mut self) -> Result<(), StandbyCopyError> {
         let sync = |entry: io::Result<fs::DirEntry>| open_file(&entry?.path(), OFlags::RDONLY)?.sync_all();
         let synced = fs::read_dir(self.images()).and_then(|mut entries| entries.try_for_each(sync));
         synced.and_then(|()| durable::sync_directory(&self.images())).map_err(|error| self.lose_writes(error))
     }
 
     /// Records that the disk has lost writes, and returns the `error` that shows it.
-    pub fn lose_writes(&mut self, error: io::Error) -> CopyError {
+    pub fn lose_writes(&mut self, error: io::Error) -> StandbyCopyError {
         let remains = || Stored {
             record: CopyRecord::default(),
             lineage: None,
@@ -340,8 +341,8 @@ impl Copy {
     }
 
     /// Returns the record after a loss of unsynced writes, which makes a complete copy an unclean one.
-    fn after_lost_writes(&self) -> Result<Stored, CopyError> {
-        if self.record().content != Content::Partial {
+    fn after_lost_writes(&self) -> Result<Stored, StandbyCopyError> {
+        if self.record().content != CopyContent::Partial {
             // A log that an ended resync has left must not be applied to this copy.
             self.remove_undo()?;
         }
@@ -351,18 +352,18 @@ impl Copy {
     }
 
     /// Syncs the copy after its connection, last used at `used_at`, has ended.
-    pub fn close(&mut self, used_at: Timestamp) -> Result<(), CopyError> {
+    pub fn close(&mut self, used_at: Timestamp) -> Result<(), StandbyCopyError> {
         self.sync()?;
         self.update(|stored| stored.record.close(used_at))
     }
 
     /// Makes the files those of the last complete copy, and closes them for good.
-    pub fn seal(&mut self, attempt: Attempt) -> Result<(), CopyError> {
+    pub fn seal(&mut self, attempt: Attempt) -> Result<(), StandbyCopyError> {
         self.seal_with(|stored| stored.record.seal(attempt))
     }
 
     /// Seals the copy for the hypervisor of a live migration.
-    pub fn lend(&mut self, attempt: Attempt) -> Result<(), CopyError> {
+    pub fn lend(&mut self, attempt: Attempt) -> Result<(), StandbyCopyError> {
         self.seal_with(|stored| {
             stored.record.seal(attempt);
             stored.is_lent = true;
@@ -370,7 +371,7 @@ impl Copy {
     }
 
     /// Takes back a copy that was lent, but not installed. Its lineage ends unless the images are known to be unchanged.
-    pub fn reclaim(&mut self, worker: &Worker) -> Result<(), CopyError> {
+    pub fn reclaim(&mut self, worker: &Worker) -> Result<(), StandbyCopyError> {
         let handoff = worker.replace_handoff(None);
         let names = self.stored.images.iter().map(|image| &image.name);
         let is_unchanged = handoff.as_ref().is_some_and(|handoff| handoff.describes(&self.images, names));
@@ -384,8 +385,8 @@ impl Copy {
         })
     }
 
-    fn seal_with(&mut self, record: impl FnOnce(&mut Stored)) -> Result<(), CopyError> {
-        if self.record().content == Content::Partial {
+    fn seal_with(&mut self, record: impl FnOnce(&mut Stored)) -> Result<(), StandbyCopyError> {
+        if self.record().content == CopyContent::Partial {
             self.update(|stored| {
                 stored.lineage = None;
                 stored.crashed_lineage = None;
@@ -400,7 +401,7 @@ impl Copy {
 
     /// Returns what this host must remember of a replica that has just been sealed, in case it is promoted.
     pub fn handoff(&self) -> Option<Handoff> {
-        if self.record().content != Content::Sealed || self.stored.is_temporary {
+        if self.record().content != CopyContent::Sealed || self.stored.is_temporary {
             return None;
         }
 
@@ -422,7 +423,7 @@ impl Copy {
         Ok(())
     }
 
-    pub fn remove_undo(&self) -> Result<(), CopyError> {
+    pub fn remove_undo(&self) -> Result<(), StandbyCopyError> {
         remove_tree(&self.undo()).map_err(self.error())
     }
 
@@ -434,7 +435,7 @@ impl Copy {
 
     /// Turns this host's superseded volumes into the copy, so that a resync sends only differences. Returns false
     /// while a hypervisor still has them.
-    pub fn take_base(&mut self, worker: &Worker, order: &StandbyOrder) -> Result<bool, CopyError> {
+    pub fn take_base(&mut self, worker: &Worker, order: &StandbyOrder) -> Result<bool, StandbyCopyError> {
         let volumes = &worker.settings().volumes;
         let instance = &worker.instance;
         let Some(note) = order.base.and_then(|since| volumes.copied_files(instance, since)) else { return Ok(true) };
@@ -449,13 +450,13 @@ impl Copy {
         if !has_copy_of_attempt {
             self.adopt_volumes(worker, note, order.mode)?;
         } else if order.copy.is_current() {
-            volumes.remove_superseded(instance, &note, None).map_err(CopyError::Remove)?;
+            volumes.remove_superseded(instance, &note, None).map_err(StandbyCopyError::Remove)?;
         }
         Ok(true)
     }
 
     /// Moves the superseded volumes in `note` into the copy, and records them as complete if all of them were there.
-    fn adopt_volumes(&mut self, worker: &Worker, note: Note, mode: CopyMode) -> Result<(), CopyError> {
+    fn adopt_volumes(&mut self, worker: &Worker, note: Note, mode: CopyMode) -> Result<(), StandbyCopyError> {
         let volumes = &worker.settings().volumes;
         let instance = &worker.instance;
 
@@ -491,7 +492,7 @@ impl Copy {
     }
 
     /// Turns the sealed copy of `attempt` into the instance's volumes of generation `since`, unless it already is.
-    pub fn install(worker: &Worker, attempt: Attempt, since: Generation) -> Result<(), CopyError> {
+    pub fn install(worker: &Worker, attempt: Attempt, since: Generation) -> Result<(), StandbyCopyError> {
         let settings = worker.settings();
         let instance = &worker.instance;
         let copy = Self::load(worker)?;
@@ -499,18 +500,18 @@ impl Copy {
             let mut note = Note { since, ..copy.stored.note.clone() };
             if copy.stored.is_accepted {
                 // A former standby may have a newer or cleaner copy.
-                note.fork = Some(Fork::new(Reason::PrimaryRestored));
+                note.fork = Some(Fork::new(SetAsideReason::PrimaryRestored));
             }
             settings.volumes.install_copy(instance, &copy.images(), &note, &settings.owner)?;
             tracing::info!(%instance, "the copy has become the VM's volumes");
         } else if settings.volumes.note_since(instance, since).is_none() {
-            return Err(CopyError::Missing { path: copy.directory });
+            return Err(StandbyCopyError::Missing { path: copy.directory });
         }
         copy.remove()
     }
 
     /// Deletes the copy. The record goes last, because images without one would be kept.
-    pub fn remove(self) -> Result<(), CopyError> {
+    pub fn remove(self) -> Result<(), StandbyCopyError> {
         remove_tree(&self.images).and_then(|()| remove_tree(&self.directory)).map_err(self.error())
     }
 }

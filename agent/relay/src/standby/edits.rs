@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_model::replication::{Content, CopyRecord};
+use blixard_model::replication::{CopyContent, CopyRecord};
 use blixard_model::types::Timestamp;
 
 use super::Copy;
@@ -61,5 +61,5 @@ impl Edits {
 }
 
 fn is_watched(copy: &Copy) -> bool {
-    copy.record().content != Content::Partial && !copy.is_empty()
+    copy.record().content != CopyContent::Partial && !copy.is_empty()
 }

@@ -13,7 +13,7 @@ use blixard_model::types::Attempt;
 
 use super::position::PositionFile;
 use crate::service::lock;
-use crate::wire::{Position, Watermark};
+use crate::wire::{CopyPosition, Watermark};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -36,7 +36,7 @@ struct Progress {
 #[derive(Clone, Copy)]
 pub struct Synced {
     pub requests: u64,
-    pub position: Position,
+    pub position: CopyPosition,
 }
 
 impl Flusher {

@@ -1,4 +1,4 @@
-//! The file with a copy's [`Position`], and its primary's last [`Watermark`]. It is beside the images, so a rollback of the
+//! The file with a copy's [`CopyPosition`], and its primary's last [`Watermark`]. It is beside the images, so a rollback of the
 //! disk takes it back with them.
 //!
 //! Release 0.5.0 reads and writes only the first two numbers, which are the position.
@@ -13,13 +13,13 @@ use blixard_sys::{durable, if_exists};
 use rustix::fs::OFlags;
 
 use crate::checksummed;
-use crate::wire::{Position, Watermark};
+use crate::wire::{CopyPosition, Watermark};
 
 pub struct PositionFile {
     file: File,
     /// What the file had when it was last read or written.
     bytes: Vec<u8>,
-    position: Position,
+    position: CopyPosition,
     watermark: Option<Watermark>,
 }
 
@@ -28,7 +28,7 @@ impl PositionFile {
     /// beginning of that attempt.
     pub fn open(path: &Path, attempt: Attempt) -> io::Result<Self> {
         if !path.exists() {
-            durable::replace(path, &checksummed::encode(&numbers(Position::first(attempt), None)))?;
+            durable::replace(path, &checksummed::encode(&numbers(CopyPosition::first(attempt), None)))?;
         }
         let file = open_file(path, OFlags::RDWR)?;
         let bytes = checksummed::read(&file)?;
@@ -45,7 +45,7 @@ impl PositionFile {
         Ok(decode(&checksummed::read(&file)?).and_then(|(_, watermark)| watermark))
     }
 
-    pub fn position(&self) -> Position {
+    pub fn position(&self) -> CopyPosition {
         self.position
     }
 
@@ -63,7 +63,7 @@ impl PositionFile {
 
     /// Durably records a sync of the images in `attempt`, together with the `watermark`.
     pub fn advance(&mut self, attempt: Attempt, watermark: Option<Watermark>) -> io::Result<()> {
-        self.write(Position { attempt, syncs: self.position.syncs.saturating_add(1) }, watermark)
+        self.write(CopyPosition { attempt, syncs: self.position.syncs.saturating_add(1) }, watermark)
     }
 
     /// Durably records the `watermark`, if it has changed.
@@ -71,7 +71,7 @@ impl PositionFile {
         if watermark == self.watermark { Ok(()) } else { self.write(self.position, watermark) }
     }
 
-    fn write(&mut self, position: Position, watermark: Option<Watermark>) -> io::Result<()> {
+    fn write(&mut self, position: CopyPosition, watermark: Option<Watermark>) -> io::Result<()> {
         self.check()?;
         let numbers = numbers(position, watermark);
         checksummed::write(&self.file, &numbers)?;
@@ -86,20 +86,20 @@ impl PositionFile {
 }
 
 /// A watermark counts from 1, so a count of 0 stands for none.
-fn numbers(position: Position, watermark: Option<Watermark>) -> [u64; 4] {
+fn numbers(position: CopyPosition, watermark: Option<Watermark>) -> [u64; 4] {
     let Watermark { series, count } = watermark.unwrap_or(Watermark { series: 0, count: 0 });
     [position.attempt.0, position.syncs, series, count]
 }
 
-fn decode(bytes: &[u8]) -> Option<(Position, Option<Watermark>)> {
+fn decode(bytes: &[u8]) -> Option<(CopyPosition, Option<Watermark>)> {
     let [attempt, syncs, series, count] = checksummed::decode(bytes)?;
-    Some((Position { attempt: Attempt(attempt), syncs }, (count > 0).then_some(Watermark { series, count })))
+    Some((CopyPosition { attempt: Attempt(attempt), syncs }, (count > 0).then_some(Watermark { series, count })))
 }
 
 /// Decodes a file of release 0.5.0. It has no checksum, so it counts only if a copy in `latest` can have reached it.
-fn decode_unchecked(bytes: &[u8], latest: Attempt) -> Option<Position> {
+fn decode_unchecked(bytes: &[u8], latest: Attempt) -> Option<CopyPosition> {
     let (&[attempt, syncs], []) = bytes.as_chunks() else { return None };
-    let position = Position { attempt: Attempt(u64::from_be_bytes(attempt)), syncs: u64::from_be_bytes(syncs) };
+    let position = CopyPosition { attempt: Attempt(u64::from_be_bytes(attempt)), syncs: u64::from_be_bytes(syncs) };
     // At one sync per second, the limit takes more than a century.
     (position.attempt <= latest && position.syncs <= u32::MAX.into()).then_some(position)
 }
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn a_released_position_keeps_its_value_and_its_bytes() {
         let (file, mut opened) = file_with(RELEASED);
-        let position = Position { attempt: ATTEMPT, syncs: 9 };
+        let position = CopyPosition { attempt: ATTEMPT, syncs: 9 };
         assert_eq!(opened.position(), position);
 
         opened.store_watermark(WATERMARK).unwrap();
@@ -136,12 +136,12 @@ mod tests {
 
     #[test]
     fn a_file_with_any_flipped_bit_proves_nothing() {
-        let intact = checksummed::encode(&numbers(Position { attempt: ATTEMPT, syncs: 9 }, WATERMARK));
+        let intact = checksummed::encode(&numbers(CopyPosition { attempt: ATTEMPT, syncs: 9 }, WATERMARK));
         for bit in 0..intact.len() * 8 {
             let mut bytes = intact.clone();
             bytes[bit / 8] ^= 1 << (bit % 8);
             let (_file, opened) = file_with(&bytes);
-            assert_eq!((opened.position(), opened.watermark()), (Position::default(), None), "bit {bit}");
+            assert_eq!((opened.position(), opened.watermark()), (CopyPosition::default(), None), "bit {bit}");
         }
     }
 
@@ -152,12 +152,12 @@ mod tests {
         let garbage = [0, 3, 16, 17, 40, 4096].map(|length| vec![b'x'; length]);
         for bytes in garbage.into_iter().chain([later_attempt, garbled_syncs]) {
             let (file, mut opened) = file_with(&bytes);
-            assert_eq!(opened.position(), Position::default(), "{bytes:?}");
+            assert_eq!(opened.position(), CopyPosition::default(), "{bytes:?}");
 
             opened.advance(ATTEMPT, None).unwrap();
             opened.check().unwrap();
             let reopened = PositionFile::open(file.path(), ATTEMPT).unwrap();
-            assert_eq!(reopened.position(), Position { attempt: ATTEMPT, syncs: 1 }, "{bytes:?}");
+            assert_eq!(reopened.position(), CopyPosition { attempt: ATTEMPT, syncs: 1 }, "{bytes:?}");
         }
     }
 

@@ -11,22 +11,22 @@ use blixard_host::files::space::ensure_free;
 use blixard_host::files::{FileIdentity, open_file};
 use blixard_host::volumes::copy::disable_copy_on_write;
 use blixard_host::volumes::note::Note;
-use blixard_model::replication::{Content, CopyMode, Denial};
+use blixard_model::replication::{CopyContent, CopyMode, Denial};
 use blixard_model::types::{Attempt, Timestamp};
 use blixard_sys::{error_chain, wall_clock};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{Advice, OFlags, fadvise};
 
-use super::copy::{Copy, CopyError};
+use super::copy::{Copy, StandbyCopyError};
 use super::flusher::Flusher;
 use super::undo::{Overwrite, Undo};
 use crate::channel::Channel;
 use crate::chunks::{CHUNK_BYTES, covering};
 use crate::image::{self, ChunkBuffer, next_data, open_direct};
-use crate::mailbox::{Incoming, wait};
+use crate::mailbox::{IncomingPrimary, wait};
 use crate::wire::{
-    self, Digest, Durability, Extent, Hello, HelloPayload, ImageSpec, Lineage, MAX_IMAGE_BYTES, MAX_IMAGES, Proof,
-    Receipt, Request, Response, Watermark,
+    self, Digest, Durability, HelloPayload, ImageExtent, ImageSpec, Lineage, MAX_IMAGE_BYTES, MAX_IMAGES, Proof,
+    Receipt, ReplicationHello, ReplicationRequest, ReplicationResponse, Watermark,
 };
 use crate::worker::Worker;
 
@@ -49,7 +49,7 @@ pub enum SessionError {
     #[error("the copy is sealed")]
     Sealed,
     #[error(transparent)]
-    Copy(#[from] CopyError),
+    Copy(#[from] StandbyCopyError),
 }
 
 struct Image {
@@ -67,7 +67,7 @@ struct Target {
     syncs_writes: bool,
     /// The images with writes that must be synced before they are acknowledged.
     unsynced: BTreeSet<usize>,
-    unverified: VecDeque<(Extent, Digest)>,
+    unverified: VecDeque<(ImageExtent, Digest)>,
     buffer: ChunkBuffer,
     flusher: Flusher,
     /// The number of the current request.
@@ -76,12 +76,12 @@ struct Target {
 
 /// What the primary may assume about the copy.
 struct Welcome {
-    content: wire::Content,
+    content: wire::AssumedContent,
     durability: Durability,
     proof: Proof,
 }
 
-pub struct Session {
+pub struct StandbySession {
     pub attempt: Attempt,
     channel: Channel,
     target: Target,
@@ -93,16 +93,21 @@ pub struct Session {
     used_at: (Timestamp, Instant),
 }
 
-impl Session {
+impl StandbySession {
     /// Prepares the copy for an admitted connection, and responds to its first message.
-    pub fn open(worker: &Worker, copy: &mut Copy, mode: CopyMode, incoming: Incoming) -> Result<Self, SessionError> {
-        let Incoming { mut channel, hello, note, .. } = incoming;
+    pub fn open(
+        worker: &Worker,
+        copy: &mut Copy,
+        mode: CopyMode,
+        incoming: IncomingPrimary,
+    ) -> Result<Self, SessionError> {
+        let IncomingPrimary { mut channel, hello, note, .. } = incoming;
         let opened = Target::open(worker, copy, mode, &hello, &note);
         match &opened {
             Ok((_, Welcome { content, durability, proof })) => {
-                channel.send(&Response::Welcome(*content), &Receipt::encode(*durability, *proof));
+                channel.send(&ReplicationResponse::Welcome(*content), &Receipt::encode(*durability, *proof));
             }
-            Err(error) => channel.send(&Response::Failed(error_chain(error)), &[]),
+            Err(error) => channel.send(&ReplicationResponse::Failed(error_chain(error)), &[]),
         }
         // The next call of `serve` finds a broken connection.
         _ = channel.flush();
@@ -126,8 +131,8 @@ impl Session {
         let served = self.execute_all(copy);
         match &served {
             Ok(()) | Err(SessionError::Connection(_)) => {}
-            Err(SessionError::Sealed) => self.channel.send(&Response::Denied(Denial::Sealed), &[]),
-            Err(error) => self.channel.send(&Response::Failed(error_chain(error)), &[]),
+            Err(SessionError::Sealed) => self.channel.send(&ReplicationResponse::Denied(Denial::Sealed), &[]),
+            Err(error) => self.channel.send(&ReplicationResponse::Failed(error_chain(error)), &[]),
         }
         let flushed = self.channel.flush();
         served.and(flushed.map_err(SessionError::from))
@@ -165,7 +170,7 @@ impl Session {
     }
 
     /// Returns the requests that have arrived, after staging what they overwrite. The first commit then covers them all.
-    fn stage_batch(&mut self, copy: &mut Copy) -> Result<Vec<(Request, Vec<u8>)>, SessionError> {
+    fn stage_batch(&mut self, copy: &mut Copy) -> Result<Vec<(ReplicationRequest, Vec<u8>)>, SessionError> {
         let began = Instant::now();
         let mut batch = Vec::new();
         let mut bytes = 0;
@@ -189,12 +194,12 @@ impl Session {
         fds[0].revents().contains(PollFlags::IN)
     }
 
-    pub fn sync(&self, copy: &mut Copy) -> Result<(), CopyError> {
+    pub fn sync(&self, copy: &mut Copy) -> Result<(), StandbyCopyError> {
         self.target.sync(copy)
     }
 
     /// Ends the connection and syncs the copy. Returns the name of the copy's state, if it has one.
-    pub fn close(mut self, copy: &mut Copy) -> Result<Option<Lineage>, CopyError> {
+    pub fn close(mut self, copy: &mut Copy) -> Result<Option<Lineage>, StandbyCopyError> {
         drop(self.channel);
 
         // Sync through the session's own files, because only those that were open during a failed writeback learn of
@@ -206,7 +211,7 @@ impl Session {
         if self.target.requests == 0 && self.confirmed_lineage.is_some() {
             // Without a request, the copy is still in the state that the welcome has confirmed.
             Ok(self.confirmed_lineage)
-        } else if copy.record().content == Content::Partial {
+        } else if copy.record().content == CopyContent::Partial {
             Ok(None)
         } else {
             Ok(Some(self.closed_lineage))
@@ -215,7 +220,7 @@ impl Session {
 }
 
 /// Returns what the copy's record says about the lineage that the primary knows.
-fn durability_of(copy: &Copy, hello: &Hello, note: &Note) -> Durability {
+fn durability_of(copy: &Copy, hello: &ReplicationHello, note: &Note) -> Durability {
     let known = Some(hello.lineages[0]);
     if copy.closed_as() == known && hello.images == copy.complete_images() {
         return Durability::Closed;
@@ -246,7 +251,7 @@ impl Target {
         worker: &Worker,
         copy: &mut Copy,
         mode: CopyMode,
-        hello: &Hello,
+        hello: &ReplicationHello,
         payload: &[u8],
     ) -> Result<(Self, Welcome), SessionError> {
         let primary: HelloPayload = serde_json::from_slice(payload).map_err(|_| SessionError::Invalid)?;
@@ -287,9 +292,9 @@ impl Target {
         let open = |spec: &ImageSpec| Image::open(copy, spec);
         let images = hello.images.iter().map(open).collect::<io::Result<Vec<_>>>().map_err(&failed)?;
         let content = match is_known {
-            true => wire::Content::Known,
-            false if images.iter().all(|image| image::is_blank(&image.file)) => wire::Content::Blank,
-            false => wire::Content::Unknown,
+            true => wire::AssumedContent::Known,
+            false if images.iter().all(|image| image::is_blank(&image.file)) => wire::AssumedContent::Blank,
+            false => wire::AssumedContent::Unknown,
         };
         let files = hello.images.iter().map(|spec| open_file(&copy.images().join(&spec.name), OFlags::RDONLY));
         let files = files.collect::<io::Result<_>>().map_err(&failed)?;
@@ -304,10 +309,10 @@ impl Target {
     }
 
     /// Makes sure that the last complete copy is on disk, that no other undo log remains, and that the images fit.
-    fn prepare_resync(copy: &mut Copy, hello: &Hello) -> Result<(), CopyError> {
+    fn prepare_resync(copy: &mut Copy, hello: &ReplicationHello) -> Result<(), StandbyCopyError> {
         copy.create().map_err(copy.error())?;
         copy.sync()?;
-        if copy.record().content != Content::Partial || copy.record().held_at().is_none() {
+        if copy.record().content != CopyContent::Partial || copy.record().held_at().is_none() {
             copy.remove_undo()?;
         }
         let files = fs::read_dir(copy.images()).into_iter().flatten().filter_map(|entry| entry.ok()?.metadata().ok());
@@ -316,13 +321,20 @@ impl Target {
     }
 
     /// Copies what `request` will overwrite to the undo log. Returns whether it requires a commit.
-    fn stage(&mut self, copy: &mut Copy, request: Request, payload: &[u8]) -> Result<bool, CopyError> {
+    fn stage(
+        &mut self,
+        copy: &mut Copy,
+        request: ReplicationRequest,
+        payload: &[u8],
+    ) -> Result<bool, StandbyCopyError> {
         let (extent, overwrite) = match request {
-            Request::Write(extent) | Request::Repair(extent, _) if extent.bytes == payload.len() as u64 => {
+            ReplicationRequest::Write(extent) | ReplicationRequest::Repair(extent, _)
+                if extent.bytes == payload.len() as u64 =>
+            {
                 (extent, Overwrite::Data)
             }
             // Larger ones free the space that the next one needs in the log.
-            Request::Zero(extent) if extent.bytes <= CHUNK_BYTES => (extent, Overwrite::Zeros),
+            ReplicationRequest::Zero(extent) if extent.bytes <= CHUNK_BYTES => (extent, Overwrite::Zeros),
             _ => return Ok(false),
         };
         if !self.is_inside(extent) {
@@ -336,16 +348,21 @@ impl Target {
     }
 
     /// Returns the payload of the response to `request`, which has just been executed.
-    fn receipt(&self, request: Request) -> Vec<u8> {
-        if !matches!(request, Request::Ping | Request::Note) {
+    fn receipt(&self, request: ReplicationRequest) -> Vec<u8> {
+        if !matches!(request, ReplicationRequest::Ping | ReplicationRequest::Note) {
             return Vec::new();
         }
         let synced = self.flusher.synced(self.requests);
         Receipt::encode(Durability::Synced(synced.requests), Proof { position: synced.position, closed: None })
     }
 
-    fn execute(&mut self, copy: &mut Copy, request: Request, payload: &[u8]) -> Result<Response, SessionError> {
-        let is_resyncing = copy.record().content == Content::Partial;
+    fn execute(
+        &mut self,
+        copy: &mut Copy,
+        request: ReplicationRequest,
+        payload: &[u8],
+    ) -> Result<ReplicationResponse, SessionError> {
+        let is_resyncing = copy.record().content == CopyContent::Partial;
         self.requests += 1;
         if self.requests == 1 {
             // The position must also cover the last writes of the previous connection. It advances only now that the
@@ -355,30 +372,30 @@ impl Target {
         self.limit_undo(copy)?;
 
         match request {
-            Request::Ping => {
+            ReplicationRequest::Ping => {
                 if let Some(watermark) = Watermark::decode(payload) {
                     self.flusher.record_watermark(watermark);
                 }
             }
-            _ if copy.record().content == Content::Sealed => return Err(SessionError::Sealed),
-            Request::Write(extent) if self.is_inside(extent) && extent.bytes == payload.len() as u64 => {
+            _ if copy.record().content == CopyContent::Sealed => return Err(SessionError::Sealed),
+            ReplicationRequest::Write(extent) if self.is_inside(extent) && extent.bytes == payload.len() as u64 => {
                 self.change(copy, extent, Overwrite::Data, |file| file.write_all_at(payload, extent.offset))?;
             }
-            Request::Zero(extent) if self.is_inside(extent) => {
+            ReplicationRequest::Zero(extent) if self.is_inside(extent) => {
                 if next_data(&self.images[extent.image].file, extent.offset) < extent.offset + extent.bytes {
                     self.change(copy, extent, Overwrite::Zeros, |file| image::zero(file, extent.offset, extent.bytes))?;
                 }
             }
-            Request::Compare(extent, digest)
+            ReplicationRequest::Compare(extent, digest)
                 if self.is_chunks(extent) && (digest.is_none() || extent.bytes <= CHUNK_BYTES) =>
             {
                 return match self.compare(extent, digest) {
                     // An unreadable chunk is a difference, for which the copy is set aside and made again.
-                    Err(_) if !is_resyncing => Ok(Response::Differs),
+                    Err(_) if !is_resyncing => Ok(ReplicationResponse::Differs),
                     compared => Ok(compared.map_err(copy.error())?),
                 };
             }
-            Request::Repair(extent, digest)
+            ReplicationRequest::Repair(extent, digest)
                 if is_resyncing
                     && self.is_chunks(extent)
                     && extent.bytes == payload.len() as u64
@@ -392,8 +409,8 @@ impl Target {
                 self.unverified.push_back((extent, digest));
                 self.verify_while(copy, |unverified| unverified.len() > MAX_UNVERIFIED)?;
             }
-            Request::Finish if is_resyncing => self.finish(copy)?,
-            Request::Note => {
+            ReplicationRequest::Finish if is_resyncing => self.finish(copy)?,
+            ReplicationRequest::Note => {
                 let note: Note = serde_json::from_slice(payload).map_err(|_| SessionError::Invalid)?;
                 // A later fork applies to the next resync.
                 let fork = if is_resyncing { &self.note.fork } else { &copy.stored().note.fork };
@@ -405,11 +422,11 @@ impl Target {
             _ => return Err(SessionError::Invalid),
         }
 
-        Ok(Response::Done)
+        Ok(ReplicationResponse::Done)
     }
 
     /// Gives up the last complete copy if its undo log is about to fill the disk. The resync could never end otherwise.
-    fn limit_undo(&mut self, copy: &mut Copy) -> Result<(), CopyError> {
+    fn limit_undo(&mut self, copy: &mut Copy) -> Result<(), StandbyCopyError> {
         let undo_bytes: u64 =
             self.images.iter().filter_map(|image| image.undo.as_ref()).map(Undo::allocated_bytes).sum();
         if undo_bytes < UNDO_RESERVE_BYTES || ensure_free(&copy.images(), UNDO_RESERVE_BYTES).is_ok() {
@@ -424,25 +441,25 @@ impl Target {
         copy.remove_undo()
     }
 
-    fn is_inside(&self, Extent { image, offset, bytes }: Extent) -> bool {
+    fn is_inside(&self, ImageExtent { image, offset, bytes }: ImageExtent) -> bool {
         let Some(image) = self.images.get(image) else { return false };
         let Some(end) = offset.checked_add(bytes) else { return false };
         bytes > 0 && end <= image.spec.bytes
     }
 
-    fn is_chunks(&self, extent: Extent) -> bool {
+    fn is_chunks(&self, extent: ImageExtent) -> bool {
         self.is_inside(extent) && extent.offset.is_multiple_of(CHUNK_BYTES)
     }
 
     fn change(
         &mut self,
         copy: &mut Copy,
-        extent: Extent,
+        extent: ImageExtent,
         overwrite: Overwrite,
         write: impl FnOnce(&File) -> io::Result<()>,
-    ) -> Result<(), CopyError> {
+    ) -> Result<(), StandbyCopyError> {
         let chunks = covering(extent.offset, extent.bytes);
-        let overlaps = |(other, _): &(Extent, Digest)| {
+        let overlaps = |(other, _): &(ImageExtent, Digest)| {
             other.image == extent.image && chunks.contains(&(other.offset / CHUNK_BYTES))
         };
         self.verify_while(copy, |unverified| unverified.iter().any(overlaps))?;
@@ -452,14 +469,14 @@ impl Target {
         let saved = undo.as_mut().map_or(Ok(()), |undo| undo.save(file, bytes, overwrite, &mut self.buffer));
         saved.and_then(|()| write(file)).map_err(|error| copy.error()(error))?;
         // The end of a resync syncs everything, and nothing relies on the copy before that.
-        if self.syncs_writes && copy.record().content == Content::Complete {
+        if self.syncs_writes && copy.record().content == CopyContent::Complete {
             self.unsynced.insert(extent.image);
         }
         self.flusher.notify(self.requests);
         Ok(())
     }
 
-    fn compare(&mut self, extent: Extent, expected: Option<Digest>) -> io::Result<Response> {
+    fn compare(&mut self, extent: ImageExtent, expected: Option<Digest>) -> io::Result<ReplicationResponse> {
         let Image { file, direct, undo, .. } = &mut self.images[extent.image];
         let end = extent.offset + extent.bytes;
 
@@ -476,7 +493,7 @@ impl Target {
         }
 
         if found == expected {
-            return Ok(Response::Done);
+            return Ok(ReplicationResponse::Done);
         }
 
         // The primary will repair this chunk with data, so stage what that will overwrite.
@@ -485,31 +502,31 @@ impl Target {
         {
             undo.stage(file, extent.offset..end, Overwrite::Data, &mut self.buffer)?;
         }
-        Ok(Response::Differs)
+        Ok(ReplicationResponse::Differs)
     }
 
     /// Reads repaired chunks back from the disk, oldest first, while `is_due`.
     fn verify_while(
         &mut self,
         copy: &mut Copy,
-        is_due: impl Fn(&VecDeque<(Extent, Digest)>) -> bool,
-    ) -> Result<(), CopyError> {
+        is_due: impl Fn(&VecDeque<(ImageExtent, Digest)>) -> bool,
+    ) -> Result<(), StandbyCopyError> {
         while is_due(&self.unverified) {
             let Some((extent, expected)) = self.unverified.pop_front() else { break };
             let stored = self.buffer.read(&self.images[extent.image].direct, extent.offset, extent.bytes);
             if image::digest(stored.map_err(|error| copy.lose_writes(error))?) != Some(expected) {
                 copy.lose_writes(io::ErrorKind::InvalidData.into());
-                return Err(CopyError::Differs { path: copy.images() });
+                return Err(StandbyCopyError::Differs { path: copy.images() });
             }
         }
         Ok(())
     }
 
-    fn sync(&self, copy: &mut Copy) -> Result<(), CopyError> {
+    fn sync(&self, copy: &mut Copy) -> Result<(), StandbyCopyError> {
         self.images.iter().try_for_each(|image| image.file.sync_data()).map_err(|error| copy.lose_writes(error))
     }
 
-    fn finish(&mut self, copy: &mut Copy) -> Result<(), CopyError> {
+    fn finish(&mut self, copy: &mut Copy) -> Result<(), StandbyCopyError> {
         self.sync(copy)?;
         self.verify_while(copy, |unverified| !unverified.is_empty())?;
         copy.sync()?;
@@ -544,7 +561,9 @@ impl Image {
         // During a resync, the undo log preserves the last complete copy's version of the image.
         let complete = copy.complete_images().iter().find(|image| image.name == spec.name);
         let undo = match complete {
-            Some(complete) if copy.record().content == Content::Partial => Some(Undo::open(&copy.undo(), complete)?),
+            Some(complete) if copy.record().content == CopyContent::Partial => {
+                Some(Undo::open(&copy.undo(), complete)?)
+            }
             _ => None,
         };
         Ok(Self { spec: spec.clone(), file, direct: open_direct(&path)?, undo })

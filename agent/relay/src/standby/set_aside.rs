@@ -3,48 +3,54 @@
 use std::fs;
 
 use blixard_host::volumes::note::Note;
-use blixard_host::volumes::set_aside::{Reason, SetAside};
+use blixard_host::volumes::set_aside::{SetAside, SetAsideReason};
 use blixard_model::replication::{CopyMode, CopyRecord};
 use blixard_model::types::Attempt;
 
-use super::copy::{Copy, CopyError, Stored, identities};
+use super::copy::{Copy, StandbyCopyError, Stored, identities};
 use crate::wire::{HelloPayload, ImageSpec};
 use crate::worker::Worker;
 
 impl Copy {
     /// Removes a copy that the cluster no longer knows. A replica may be the only one left, so it is set aside.
-    pub fn discard(worker: &Worker) -> Result<(), CopyError> {
+    pub fn discard(worker: &Worker) -> Result<(), StandbyCopyError> {
         if !worker.settings().volumes.standby_path(&worker.instance).exists() {
             return Ok(());
         }
         let mut copy = Self::load(worker)?;
         if copy.is_worth_keeping() {
-            let reason = if copy.stored().has_remains { Reason::DamagedStandby } else { Reason::FormerStandby };
+            let reason =
+                if copy.stored().has_remains { SetAsideReason::DamagedStandby } else { SetAsideReason::FormerStandby };
             copy.set_aside(worker, reason)?;
         }
         copy.remove()
     }
 
     /// Gives up a copy that someone has written to. A replica is kept as the other side of a conflict.
-    pub fn set_aside_edited(&mut self, worker: &Worker) -> Result<(), CopyError> {
+    pub fn set_aside_edited(&mut self, worker: &Worker) -> Result<(), StandbyCopyError> {
         if self.is_worth_keeping() {
-            return self.set_aside(worker, Reason::StandbyEdited);
+            return self.set_aside(worker, SetAsideReason::StandbyEdited);
         }
         self.forget(worker);
         Ok(())
     }
 
     /// Sets aside images whose record is garbage. They may be intact, and an operator can restore them from there.
-    pub fn set_aside_if_unrecorded(&mut self, worker: &Worker) -> Result<(), CopyError> {
+    pub fn set_aside_if_unrecorded(&mut self, worker: &Worker) -> Result<(), StandbyCopyError> {
         let is_due = self.is_unrecorded && self.is_worth_keeping();
-        if is_due { self.set_aside(worker, Reason::DamagedStandby) } else { Ok(()) }
+        if is_due { self.set_aside(worker, SetAsideReason::DamagedStandby) } else { Ok(()) }
     }
 
     /// Chooses the images that a resync from the volumes of `primary` overwrites.
-    pub fn choose_base(&mut self, worker: &Worker, primary: &HelloPayload, mode: CopyMode) -> Result<(), CopyError> {
+    pub fn choose_base(
+        &mut self,
+        worker: &Worker,
+        primary: &HelloPayload,
+        mode: CopyMode,
+    ) -> Result<(), StandbyCopyError> {
         let is_rolled_back = primary.watermark.zip(self.watermark()?).is_some_and(|(now, last)| now.is_behind(last));
         let reason = self.stored().note.reason_to_keep(&primary.note);
-        if let Some(reason) = reason.or(is_rolled_back.then_some(Reason::PrimaryOlder))
+        if let Some(reason) = reason.or(is_rolled_back.then_some(SetAsideReason::PrimaryOlder))
             && self.is_worth_keeping()
         {
             self.set_aside(worker, reason)?;
@@ -68,7 +74,7 @@ impl Copy {
         !fs::read_dir(self.images()).is_ok_and(|mut entries| entries.next().is_some())
     }
 
-    fn set_aside(&mut self, worker: &Worker, reason: Reason) -> Result<(), CopyError> {
+    fn set_aside(&mut self, worker: &Worker, reason: SetAsideReason) -> Result<(), StandbyCopyError> {
         let record = self.record();
         let at = record.held_at().unwrap_or_else(|| self.modified_at());
         if record.held_at().is_some() {
@@ -84,7 +90,7 @@ impl Copy {
     }
 
     /// Makes the copy that this host has set aside as a former standby its last complete copy again, if there is one.
-    fn reuse(&mut self, worker: &Worker, primary: &Note) -> Result<(), CopyError> {
+    fn reuse(&mut self, worker: &Worker, primary: &Note) -> Result<(), StandbyCopyError> {
         let volumes = &worker.settings().volumes;
         volumes.mark_conflicts(&worker.instance, primary)?;
         let Some(earlier) = volumes.reusable_copy(&worker.instance, primary) else { return Ok(()) };

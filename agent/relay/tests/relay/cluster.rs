@@ -10,7 +10,7 @@ use blixard_cluster::pki::{Authority, generate_cluster_id};
 use blixard_host::relay::{diverge, start, verify};
 use blixard_host::runner::script::qemu::StartMode;
 use blixard_model::migration;
-use blixard_model::replication::{CopyMode, CopyReport, CopyState, Order, PrimaryOrder, StandbyOrder};
+use blixard_model::replication::{CopyMode, CopyReport, CopyState, PrimaryOrder, ReplicationOrder, StandbyOrder};
 use blixard_model::types::{Attempt, Generation, NodeId, Timestamp};
 use blixard_relay::qemu::Activity;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -61,7 +61,7 @@ pub struct Cluster {
     /// Whether a user is moving the instance to its replica.
     pub is_moving: bool,
     /// The primary's order for a live migration.
-    pub migration: Option<migration::Order>,
+    pub migration: Option<migration::MigrationOrder>,
     is_choosing_standby: bool,
 }
 
@@ -140,19 +140,19 @@ impl Cluster {
         assert_eq!(self.copy(), self.volumes());
     }
 
-    fn order_of(&self, host: usize) -> Option<Order> {
+    fn order_of(&self, host: usize) -> Option<ReplicationOrder> {
         let Record { attempt, copy, since, previous, .. } = self.record;
         let base = self.record.superseded.filter(|(previous, _)| *previous == host).map(|(_, since)| since);
         match (self.record.standby, previous) {
             _ if self.record.is_installing => {
-                (host == self.record.primary).then_some(Order::Install { attempt, since })
+                (host == self.record.primary).then_some(ReplicationOrder::Install { attempt, since })
             }
             (Some(standby), None) if host == self.record.primary => {
-                Some(Order::Primary(self.primary_order(standby, attempt, copy)))
+                Some(ReplicationOrder::Primary(self.primary_order(standby, attempt, copy)))
             }
             (Some(standby), Some((previous, earlier))) if host == self.record.primary => {
                 let successor = Some(Box::new(self.primary_order(standby, attempt, copy)));
-                Some(Order::Primary(PrimaryOrder {
+                Some(ReplicationOrder::Primary(PrimaryOrder {
                     successor,
                     ..self.primary_order(previous, earlier, CopyState::InSync)
                 }))
@@ -163,7 +163,7 @@ impl Cluster {
             }
             // Superseded volumes stay while they may become the base of the next copy.
             (None, _) if self.is_choosing_standby => None,
-            _ => base.map(|since| Order::Remove { since }),
+            _ => base.map(|since| ReplicationOrder::Remove { since }),
         }
     }
 
@@ -186,10 +186,10 @@ impl Cluster {
         }
     }
 
-    fn standby_order(&self, attempt: Attempt, copy: CopyState, base: Option<Generation>) -> Order {
+    fn standby_order(&self, attempt: Attempt, copy: CopyState, base: Option<Generation>) -> ReplicationOrder {
         let Record { mode, complete_at, is_placed, continues, .. } = self.record;
         let primary = self.primary().identity.node;
-        Order::Standby(StandbyOrder {
+        ReplicationOrder::Standby(StandbyOrder {
             attempt,
             copy,
             mode,

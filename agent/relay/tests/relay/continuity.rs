@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use blixard_host::runner::script::qemu::StartMode;
-use blixard_model::migration::{Order, Step};
+use blixard_model::migration::{MigrationOrder, MigrationStep};
 use blixard_model::replication::{CopyReport, CopyState};
 use blixard_model::types::Hash;
 use blixard_relay::qemu::Activity;
@@ -88,7 +88,7 @@ fn a_sealed_copy_is_not_reopened_during_a_migration() {
     cluster.boot_paused();
     cluster.wait_for(|cluster| cluster.primary().status().may_reopen);
     let attempt = cluster.record.attempt;
-    cluster.migration = Some(Order { attempt, copy: Some(attempt), step: Step::Release });
+    cluster.migration = Some(MigrationOrder { attempt, copy: Some(attempt), step: MigrationStep::Release });
     cluster.wait_for(|cluster| !matches!(cluster.primary().status().report, Some((_, CopyReport::Invalidate))));
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use std::{fs, thread};
 
 use blixard_host::relay::verify;
-use blixard_host::volumes::set_aside::Reason;
+use blixard_host::volumes::set_aside::SetAsideReason;
 use blixard_model::replication::{CopyMode, CopyState};
 use blixard_model::types::Generation;
 
@@ -133,7 +133,9 @@ fn a_replaced_image_is_set_aside_when_the_vm_has_moved_to_its_copy() {
         cluster.stop_guest();
         cluster.promote();
         cluster.record.standby = standby;
-        cluster.wait_for(|cluster| cluster.hosts[0].set_aside() == [(Reason::DamagedPrimary, replacement.clone())]);
+        cluster.wait_for(|cluster| {
+            cluster.hosts[0].set_aside() == [(SetAsideReason::DamagedPrimary, replacement.clone())]
+        });
     }
 }
 
@@ -152,7 +154,7 @@ fn an_image_that_is_shortened_while_its_host_is_down_does_not_replace_the_copy()
     cluster.primary().guest.boot();
     cluster.wait_for_copy(CopyState::InSync);
     cluster.assert_equal();
-    assert_eq!(cluster.standby().set_aside(), [(Reason::ImageShortened, intact)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::ImageShortened, intact)]);
     assert_eq!(cluster.primary().status().damage, None);
 }
 
@@ -167,7 +169,7 @@ fn the_version_from_before_an_edit_is_kept_once() {
         cluster.wait_for_copy(CopyState::Sealed);
         cluster.assert_equal();
     }
-    assert_eq!(cluster.standby().set_aside(), [(Reason::ImageEdited, intact)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::ImageEdited, intact)]);
 }
 
 #[test]
@@ -204,7 +206,7 @@ fn volumes_of_an_earlier_generation_do_not_replace_the_copy() {
     cluster.send_orders();
     cluster.hosts[0].start_relay();
     cluster.wait_for_copy(CopyState::Sealed);
-    assert_eq!(cluster.standby().set_aside(), [(Reason::PrimaryOlder, newer)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::PrimaryOlder, newer)]);
 }
 
 #[test]
@@ -221,7 +223,7 @@ fn what_damage_has_left_of_a_copy_is_set_aside_without_an_order() {
         cluster.send_orders();
         cluster.hosts[1].start_relay();
         cluster.wait_for(|cluster| cluster.hosts[1].volumes.standby_copies().is_empty());
-        assert_eq!(cluster.hosts[1].set_aside(), [(Reason::DamagedStandby, remains)]);
+        assert_eq!(cluster.hosts[1].set_aside(), [(SetAsideReason::DamagedStandby, remains)]);
     }
 }
 
@@ -257,7 +259,7 @@ fn a_former_standby_keeps_its_copy_after_an_older_one_was_accepted() {
     cluster.promote();
     cluster.record.standby = Some(1);
     cluster.wait_for_copy(CopyState::Sealed);
-    assert_eq!(cluster.standby().set_aside(), [(Reason::FormerStandby, earlier)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::FormerStandby, earlier)]);
 }
 
 #[test]
@@ -276,7 +278,7 @@ fn an_image_that_is_shortened_during_a_resync_does_not_replace_the_last_complete
     resize(&cluster.primary().volume(DATA), 60 * MIB);
     cluster.network().release();
     cluster.wait_for_copy(CopyState::InSync);
-    assert_eq!(cluster.standby().set_aside(), [(Reason::ImageShortened, complete)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::ImageShortened, complete)]);
 }
 
 #[test]
@@ -304,7 +306,7 @@ fn an_edit_while_the_host_is_down_ends_the_attempt() {
     cluster.wait_for_copy(CopyState::OutOfSync);
     cluster.wait_for_copy(CopyState::Sealed);
     cluster.assert_equal();
-    assert_eq!(cluster.standby().set_aside(), [(Reason::ImageEdited, intact)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::ImageEdited, intact)]);
 }
 
 #[test]
@@ -322,7 +324,7 @@ fn a_rollback_of_the_primary_s_file_system_does_not_overwrite_the_newer_copy() {
     cluster.hosts[0].start_relay();
     cluster.start_guest();
     cluster.wait_for_copy(CopyState::InSync);
-    assert_eq!(cluster.standby().set_aside(), [(Reason::PrimaryOlder, friday)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::PrimaryOlder, friday)]);
 }
 
 #[test]
@@ -348,7 +350,7 @@ fn an_edited_copy_is_not_promoted_and_both_versions_survive() {
         cluster
             .wait_for(|cluster| cluster.record.copy == CopyState::Sealed && !cluster.standby().set_aside().is_empty());
         cluster.wait_for(|cluster| cluster.standby().copy(DATA).exists() && cluster.copy() == good);
-        assert_eq!(cluster.standby().set_aside(), [(Reason::StandbyEdited, edited)]);
+        assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::StandbyEdited, edited)]);
     }
 }
 
@@ -360,5 +362,5 @@ fn a_copy_whose_record_is_garbage_is_set_aside() {
     fs::write(cluster.standby().volumes.standby_path(&instance()).join("copy.json"), "").unwrap();
     cluster.hosts[1].start_relay();
     cluster.wait_for_resync();
-    assert_eq!(cluster.standby().set_aside(), [(Reason::DamagedStandby, good)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::DamagedStandby, good)]);
 }

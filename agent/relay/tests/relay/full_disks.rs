@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use blixard_host::volumes::set_aside::Reason;
+use blixard_host::volumes::set_aside::SetAsideReason;
 use blixard_model::replication::{CopyMode, CopyState};
 
 use crate::cluster::Cluster;
@@ -92,7 +92,7 @@ fn as_root_a_repair_without_room_for_both_versions_waits_until_an_operator_delet
     let intact = cluster.volumes();
     edit(&cluster.primary().volume(DATA), MIB, b"a mistake");
     cluster.wait_for(|cluster| cluster.primary().has_error("blixard volume delete-copy"));
-    assert_eq!(cluster.standby().set_aside(), [(Reason::ImageEdited, intact)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::ImageEdited, intact)]);
     cluster.standby().volumes.delete_set_aside(&instance(), "db-0.given-up-1").unwrap();
     cluster.wait_for_copy(CopyState::Sealed);
     cluster.assert_equal();

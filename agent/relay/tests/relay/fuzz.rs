@@ -7,7 +7,7 @@ use std::net::Shutdown;
 use std::path::{Path, PathBuf};
 
 use blixard_model::replication::{CopyMode, CopyState};
-use blixard_relay::wire::{Extent, Hello, ImageSpec, Request, Response};
+use blixard_relay::wire::{ImageExtent, ImageSpec, ReplicationHello, ReplicationRequest, ReplicationResponse};
 use fastrand::Rng;
 
 use crate::cluster::Cluster;
@@ -79,16 +79,16 @@ fn malformed_nbd_requests_write_nothing_outside_their_image() {
 
 fn request(random: &mut Rng) -> Vec<u8> {
     let image = random.choice([0, 0, 0, 0, 0, 0, 1, usize::MAX]).unwrap();
-    let extent = Extent { image, offset: number(random), bytes: number(random) };
+    let extent = ImageExtent { image, offset: number(random), bytes: number(random) };
     let data = pattern(1, extent.bytes.min(10_000));
     let digest = if random.u8(..8) == 0 { [0; 32] } else { *blake3::hash(&data).as_bytes() };
     let mut frame = match random.u8(..9) {
-        0 | 1 => frame(&Request::Write(extent), &data),
-        2 => frame(&Request::Zero(extent), &[]),
-        3 | 4 => frame(&Request::Compare(extent, random.bool().then_some(digest)), &[]),
-        5 | 6 => frame(&Request::Repair(extent, digest), &data),
-        7 => frame(&Request::Finish, &[]),
-        _ => frame(&Request::Note, &data),
+        0 | 1 => frame(&ReplicationRequest::Write(extent), &data),
+        2 => frame(&ReplicationRequest::Zero(extent), &[]),
+        3 | 4 => frame(&ReplicationRequest::Compare(extent, random.bool().then_some(digest)), &[]),
+        5 | 6 => frame(&ReplicationRequest::Repair(extent, digest), &data),
+        7 => frame(&ReplicationRequest::Finish, &[]),
+        _ => frame(&ReplicationRequest::Note, &data),
     };
     match random.u8(..20) {
         0 => frame[random.choice([0, 4]).unwrap()] = 0xff,
@@ -108,7 +108,9 @@ fn malformed_requests_to_a_standby_write_nothing_outside_its_copy() {
     cluster.hosts[0].stop_relay();
     let config = as_member(&cluster.primary().identity);
     let valid = hello(&cluster);
-    cluster.wait_for(|cluster| matches!(Peer::greet(cluster, config.clone(), &valid), Ok((_, Response::Welcome(_)))));
+    cluster.wait_for(|cluster| {
+        matches!(Peer::greet(cluster, config.clone(), &valid), Ok((_, ReplicationResponse::Welcome(_))))
+    });
     let before = other_files(cluster.standby());
     let outside = cluster.standby().directory.path().join("outside");
 
@@ -118,14 +120,18 @@ fn malformed_requests_to_a_standby_write_nothing_outside_its_copy() {
     invalid.extend([vec![], vec![spec("a", 1); 2], vec![spec("a", u64::MAX)]]);
     invalid.push((0..65).map(|number| spec(&number.to_string(), 1)).collect());
     for images in invalid {
-        let (_, response) = Peer::greet(&cluster, config.clone(), &Hello { images, ..valid.clone() }).unwrap();
-        assert_eq!(response, Response::Failed("the primary sent an invalid request".to_owned()));
+        let (_, response) =
+            Peer::greet(&cluster, config.clone(), &ReplicationHello { images, ..valid.clone() }).unwrap();
+        assert_eq!(response, ReplicationResponse::Failed("the primary sent an invalid request".to_owned()));
     }
 
     for _ in 0..60 {
         let (mut peer, response) = Peer::greet(&cluster, config.clone(), &valid).unwrap();
-        assert!(matches!(response, Response::Welcome(_)), "{response:?}");
-        while matches!(peer.exchange(&request(&mut random)), Ok(Response::Done | Response::Differs)) {}
+        assert!(matches!(response, ReplicationResponse::Welcome(_)), "{response:?}");
+        while matches!(
+            peer.exchange(&request(&mut random)),
+            Ok(ReplicationResponse::Done | ReplicationResponse::Differs)
+        ) {}
         let sizes: Vec<_> = cluster.copy().0.into_iter().map(|(name, data)| (name, data.len() as u64)).collect();
         assert_eq!(sizes, [(DATA.to_owned(), 2 * MIB)]);
     }

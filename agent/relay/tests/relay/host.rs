@@ -13,15 +13,15 @@ use std::time::Duration;
 
 use blixard_cluster::pki::NodeIdentity;
 use blixard_host::account::AccountIds;
-use blixard_host::relay::{OrdersFile, ReplicationStatus, Request, statuses, write_line};
+use blixard_host::relay::{ControlRequest, OrdersFile, ReplicationStatus, statuses, write_line};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::set_aside::Reason;
+use blixard_host::volumes::set_aside::SetAsideReason;
 use blixard_host::volumes::watch::Watch;
 use blixard_model::migration;
-use blixard_model::replication::Order;
+use blixard_model::replication::ReplicationOrder;
 use blixard_model::types::Hash;
-use blixard_relay::{Relay, Settings};
+use blixard_relay::{Relay, RelaySettings};
 use blixard_testkit::address::free_address;
 use rustix::event::{PollFd, PollFlags, poll};
 use tempfile::TempDir;
@@ -130,7 +130,7 @@ impl Host {
     pub fn start_relay(&mut self) {
         let uid = rustix::process::getuid().as_raw();
         let gid = rustix::process::getgid().as_raw();
-        let relay = Relay::new(Settings {
+        let relay = Relay::new(RelaySettings {
             run_dir: self.run_dir.clone(),
             volumes: self.volumes.clone(),
             owner: AccountIds { uid, gid, groups: Vec::new() },
@@ -142,7 +142,7 @@ impl Host {
             hypervisors: self.guest.clone(),
         });
         let watcher = UnixStream::connect(self.run_dir.relay_socket()).unwrap();
-        write_line(&watcher, &Request::Watch).unwrap();
+        write_line(&watcher, &ControlRequest::Watch).unwrap();
         watcher.set_nonblocking(true).unwrap();
         let relay = relay.unwrap();
         let control = self.control.try_clone().unwrap();
@@ -163,11 +163,11 @@ impl Host {
         self.identity = identity;
     }
 
-    pub fn order(&mut self, order: Option<Order>) {
+    pub fn order(&mut self, order: Option<ReplicationOrder>) {
         self.write_orders(order, None);
     }
 
-    pub fn write_orders(&mut self, order: Option<Order>, migration: Option<migration::Order>) {
+    pub fn write_orders(&mut self, order: Option<ReplicationOrder>, migration: Option<migration::MigrationOrder>) {
         let file = OrdersFile {
             boot: self.boot,
             orders: order.map(|order| (instance(), order)).into_iter().collect(),
@@ -196,7 +196,7 @@ impl Host {
     }
 
     /// Returns the reason and the content of each set-aside directory.
-    pub fn set_aside(&self) -> Vec<(Reason, Images)> {
+    pub fn set_aside(&self) -> Vec<(SetAsideReason, Images)> {
         let directories = self.volumes.set_aside_directories().into_iter();
         directories.map(|(name, found)| (found.reason, Images::of(&self.volumes.path(&name)))).collect()
     }

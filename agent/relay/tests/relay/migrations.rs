@@ -11,9 +11,9 @@ use blixard_host::runner::Runner;
 use blixard_host::runner::script::boot_files::BootFiles;
 use blixard_host::{relay, run_dir};
 use blixard_model::manifest::MigrationPolicy;
-use blixard_model::migration::{Failure, Order, Report, Step};
+use blixard_model::migration::{MigrationFailure, MigrationOrder, MigrationReport, MigrationStep};
 use blixard_model::types::{Attempt, NodeId, StorePath};
-use blixard_model::unit::Incoming;
+use blixard_model::unit::IncomingGuest;
 use serde_json::json;
 
 use crate::cluster::TIMEOUT;
@@ -31,8 +31,8 @@ fn runner(name: &str) -> StorePath {
 }
 
 impl Host {
-    fn order_step(&mut self, step: Step) {
-        self.write_orders(None, Some(Order { attempt: ATTEMPT, copy: None, step }));
+    fn order_step(&mut self, step: MigrationStep) {
+        self.write_orders(None, Some(MigrationOrder { attempt: ATTEMPT, copy: None, step }));
     }
 
     fn state(&self) -> &'static str {
@@ -43,17 +43,19 @@ impl Host {
         held_for(&self.run_dir, &instance()).is_some()
     }
 
-    fn report(&self) -> Option<Report> {
+    fn report(&self) -> Option<MigrationReport> {
         Some(statuses(&self.run_dir).remove(&instance())?.report?.1)
     }
 
-    fn wait_for_report(&self, is_awaited: impl Fn(&Report) -> bool) -> Report {
+    fn wait_for_report(&self, is_awaited: impl Fn(&MigrationReport) -> bool) -> MigrationReport {
         self.wait_until(|| self.report().as_ref().is_some_and(&is_awaited));
         self.report().unwrap()
     }
 
     fn wait_for_failure(&self) -> String {
-        let Report::Failed(failure) = self.wait_for_report(|report| matches!(report, Report::Failed(_))) else {
+        let MigrationReport::Failed(failure) =
+            self.wait_for_report(|report| matches!(report, MigrationReport::Failed(_)))
+        else {
             unreachable!()
         };
         failure.to_string()
@@ -90,7 +92,7 @@ impl Pair {
         });
         source.guest.qemu.machine().memory = pattern(1, 2 * MIB);
         run_dir::write(&source.run_dir.vm_booted(&instance()), &runner("db")).unwrap();
-        let hold = MigrationHold::Incoming(Incoming {
+        let hold = MigrationHold::Incoming(IncomingGuest {
             attempt: ATTEMPT,
             booted: runner("db"),
             next_runner: None,
@@ -101,8 +103,8 @@ impl Pair {
     }
 
     fn prepare(&mut self, from: NodeId) {
-        self.target.order_step(Step::Receive { from, is_ready: false });
-        self.target.wait_for_report(|report| *report == Report::Ready);
+        self.target.order_step(MigrationStep::Receive { from, is_ready: false });
+        self.target.wait_for_report(|report| *report == MigrationReport::Ready);
     }
 
     /// Like [`Self::prepare`], with a target that soon reports a failure itself.
@@ -116,22 +118,22 @@ impl Pair {
     fn send(&mut self) {
         let address = self.network.address.to_string().parse().unwrap();
         let bandwidth_mib = NonZeroU32::new(5);
-        self.source.order_step(Step::Send { to: TARGET, address, policy: self.policy, bandwidth_mib });
+        self.source.order_step(MigrationStep::Send { to: TARGET, address, policy: self.policy, bandwidth_mib });
     }
 
     fn transfer(&mut self) {
         self.prepare(SOURCE);
         self.send();
-        self.target.wait_for_report(|report| *report == Report::Received);
+        self.target.wait_for_report(|report| *report == MigrationReport::Received);
     }
 
     /// Returns why the source has failed. Its guest must be running, and the target must not request the handover.
     fn wait_for_failure(&mut self) -> String {
         let failure = self.source.wait_for_failure();
         assert_eq!((self.source.state(), self.source.is_held()), ("running", false));
-        self.source.order_step(Step::Release);
-        let report = self.target.wait_for_report(|report| *report != Report::Ready);
-        assert!(matches!(report, Report::Failed(_)), "{report:?}");
+        self.source.order_step(MigrationStep::Release);
+        let report = self.target.wait_for_report(|report| *report != MigrationReport::Ready);
+        assert!(matches!(report, MigrationReport::Failed(_)), "{report:?}");
         failure
     }
 }
@@ -147,11 +149,11 @@ fn the_target_resumes_the_guest_only_after_the_handover() {
     assert!(target.guest.qemu.machine().memory == pattern(1, 2 * MIB));
     assert_eq!(fs::read(target.volume(saved_files::DISK)).unwrap(), b"new");
 
-    target.order_step(Step::Activate { is_installed: false });
+    target.order_step(MigrationStep::Activate { is_installed: false });
     target.wait_until(|| target.guest.qemu.machine().commands.iter().any(|(name, _)| name == "announce-self"));
     assert_eq!((target.state(), target.is_held()), ("running", true), "it could not restart without its volumes");
-    target.order_step(Step::Activate { is_installed: true });
-    target.wait_for_report(|report| matches!(report, Report::Activated { pause_ms: Some(1..) }));
+    target.order_step(MigrationStep::Activate { is_installed: true });
+    target.wait_for_report(|report| matches!(report, MigrationReport::Activated { pause_ms: Some(1..) }));
     source.stop_relay();
     assert_eq!((source.state(), source.is_held(), target.is_held()), ("postmigrate", true, false));
 }
@@ -166,11 +168,11 @@ fn a_guest_on_hold_resumes_only_after_an_abort() {
     source.stop_relay();
     source.stall_timeout = Duration::from_millis(1);
     source.start_relay();
-    source.wait_for_report(|report| *report == Report::Failed(Failure::TimedOut));
+    source.wait_for_report(|report| *report == MigrationReport::Failed(MigrationFailure::TimedOut));
     assert_eq!((source.state(), source.is_held()), ("postmigrate", true));
 
-    source.order_step(Step::Release);
-    source.wait_for_report(|report| *report == Report::Released);
+    source.order_step(MigrationStep::Release);
+    source.wait_for_report(|report| *report == MigrationReport::Released);
     assert_eq!((source.state(), source.is_held()), ("running", false));
 }
 
@@ -199,8 +201,14 @@ fn a_guest_that_a_user_has_paused_stays_paused_on_either_host() {
         run_dir::write(&pair.source.run_dir.vm_paused(&instance()), &()).unwrap();
         pair.transfer();
         let host = if is_aborted { &mut pair.source } else { &mut pair.target };
-        host.order_step(if is_aborted { Step::Release } else { Step::Activate { is_installed: true } });
-        host.wait_for_report(|report| matches!(report, Report::Released | Report::Activated { pause_ms: None }));
+        host.order_step(if is_aborted {
+            MigrationStep::Release
+        } else {
+            MigrationStep::Activate { is_installed: true }
+        });
+        host.wait_for_report(|report| {
+            matches!(report, MigrationReport::Released | MigrationReport::Activated { pause_ms: None })
+        });
         assert_eq!((host.state(), host.is_held()), ("paused", false));
     }
 }
@@ -225,7 +233,7 @@ fn a_guest_is_not_put_on_hold_without_a_recent_quorum() {
     let connected_at = Instant::now();
     pair.source.wait_until(|| connected_at.elapsed() > Duration::from_secs(5));
     drop(unresponsive);
-    assert_eq!(pair.wait_for_failure(), Failure::NoQuorum.to_string());
+    assert_eq!(pair.wait_for_failure(), MigrationFailure::NoQuorum.to_string());
 }
 
 #[test]
@@ -238,7 +246,7 @@ fn a_guest_that_does_not_converge_within_its_limits_is_cancelled() {
     pair.send();
     pair.source.wait_for_failure();
     assert_eq!(pair.target.guest.qemu.machine().migration, Some("active"), "its exit would be taken for the cause");
-    assert_eq!(pair.wait_for_failure(), Failure::NotConverged(1).to_string());
+    assert_eq!(pair.wait_for_failure(), MigrationFailure::NotConverged(1).to_string());
     let machine = pair.source.guest.qemu.machine();
     assert_eq!(machine.migration, Some("cancelled"));
     for arguments in [
@@ -316,18 +324,21 @@ fn a_read_only_disk_must_have_the_same_contents_apart_from_its_uuid() {
 fn a_disk_that_the_target_cannot_read_is_named() {
     let mut pair = with_store_disks(1087);
     fs::remove_file(pair.target.volume("store.erofs")).unwrap();
-    pair.target.order_step(Step::Receive { from: SOURCE, is_ready: false });
+    pair.target.order_step(MigrationStep::Receive { from: SOURCE, is_ready: false });
     assert!(pair.target.wait_for_failure().contains("cannot read the disk store.erofs"));
 }
 
 #[test]
 fn a_guest_with_damaged_volumes_does_not_migrate() {
     let source = &mut Pair::new().source;
-    source.order_step(Step::Check);
-    source.wait_for_report(|report| matches!(report, Report::Checked(_)));
+    source.order_step(MigrationStep::Check);
+    source.wait_for_report(|report| matches!(report, MigrationReport::Checked(_)));
     let status = relay::ReplicationStatus { damage: Some("data.img is missing".to_owned()), ..<_>::default() };
     run_dir::write(&source.run_dir.relay_status(&instance()), &status).unwrap();
-    source.write_orders(None, Some(Order { attempt: Attempt(8), copy: Some(ATTEMPT), step: Step::Check }));
+    source.write_orders(
+        None,
+        Some(MigrationOrder { attempt: Attempt(8), copy: Some(ATTEMPT), step: MigrationStep::Check }),
+    );
     assert_eq!(source.wait_for_failure(), "its volumes are damaged: data.img is missing");
 }
 
@@ -343,7 +354,7 @@ fn a_guest_does_not_migrate_once_its_disk_has_been_replaced() {
     run_dir::write(&source.run_dir.vm_boot_files(&instance()), &BootFiles::named_in(&runner)).unwrap();
     source.guest.qemu.machine().read_only_disk = Some(disk.display().to_string().leak());
     fs::rename(script, disk).unwrap();
-    source.order_step(Step::Check);
+    source.order_step(MigrationStep::Check);
     assert!(source.wait_for_failure().contains("has been replaced or removed since it started"));
 }
 
@@ -373,7 +384,7 @@ fn the_check_names_what_cannot_migrate() {
         let mut pair = Pair::new();
         pair.source.guest.qemu.machine().blockers = Vec::from_iter(blocker);
         pair.source.guest.qemu.machine().disk = disk;
-        pair.source.order_step(Step::Check);
+        pair.source.order_step(MigrationStep::Check);
         let failure = pair.source.wait_for_failure();
         assert!(failure.contains(expected) && !failure.contains('\x1b'), "{failure}");
     }

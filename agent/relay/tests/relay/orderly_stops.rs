@@ -4,12 +4,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use blixard_host::run_dir;
-use blixard_host::volumes::set_aside::Reason;
-use blixard_host::volumes::watch::Event;
+use blixard_host::volumes::set_aside::SetAsideReason;
+use blixard_host::volumes::watch::WatchEvent;
 use blixard_model::replication::CopyState;
 use blixard_model::types::Hash;
 use blixard_relay::qemu::Activity;
-use blixard_relay::wire::{Content, Response};
+use blixard_relay::wire::{AssumedContent, ReplicationResponse};
 use serde_json::Value;
 
 use crate::cluster::Cluster;
@@ -151,7 +151,7 @@ fn a_standby_that_has_stopped_first_gets_the_writes_that_it_has_missed() {
 #[test]
 fn a_start_that_the_agent_prepares_before_the_relay_runs_needs_no_comparison() {
     let mut cluster = stopped();
-    cluster.primary().volumes.watch_images(&instance(), cluster.record.since, Event::Start).unwrap();
+    cluster.primary().volumes.watch_images(&instance(), cluster.record.since, WatchEvent::Start).unwrap();
     assert!(!start_compares_all(&mut cluster));
 }
 
@@ -166,7 +166,7 @@ fn a_welcome_that_the_primary_has_missed_costs_no_comparison() {
     let note = fs::read(note_path(&cluster)).unwrap();
     cluster.wait_for(|cluster| {
         let greeted = Peer::greet_with_note(cluster, as_member(&cluster.primary().identity), &hello, &note);
-        matches!(greeted, Ok((_, Response::Welcome(Content::Unknown))))
+        matches!(greeted, Ok((_, ReplicationResponse::Welcome(AssumedContent::Unknown))))
     });
     cluster.hosts[1].stop_relay();
     assert!(!start_compares_all(&mut cluster));
@@ -263,7 +263,7 @@ fn an_edit_or_a_promotion_after_the_next_boot_needs_a_comparison() {
     cluster.wait_for_copy(CopyState::OutOfSync);
     cluster.wait_for_copy(CopyState::Sealed);
     cluster.assert_equal();
-    assert_eq!(cluster.standby().set_aside(), [(Reason::ImageEdited, intact)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::ImageEdited, intact)]);
 
     let mut cluster = stopped();
     power_on(&mut cluster);

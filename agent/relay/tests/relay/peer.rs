@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use blixard_cluster::pki::{ExpectedPeer, NodeIdentity, member_client};
 use blixard_host::volumes::note::Note;
-use blixard_relay::wire::{Hello, ImageSpec, PROTOCOL, Response};
+use blixard_relay::wire::{ImageSpec, PROTOCOL, ReplicationHello, ReplicationResponse};
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use serde::Serialize;
 
@@ -20,8 +20,8 @@ pub fn as_member(identity: &NodeIdentity) -> ClientConfig {
 }
 
 /// Returns the first message of a resync of 2 MiB in the current attempt.
-pub fn hello(cluster: &Cluster) -> Hello {
-    Hello {
+pub fn hello(cluster: &Cluster) -> ReplicationHello {
+    ReplicationHello {
         instance: instance(),
         attempt: cluster.record.attempt,
         resumes: false,
@@ -39,16 +39,20 @@ pub fn frame(header: &impl Serialize, payload: &[u8]) -> Vec<u8> {
 
 impl Peer {
     /// Connects to the cluster's standby, and returns its response to `hello`.
-    pub fn greet(cluster: &Cluster, config: ClientConfig, hello: &Hello) -> io::Result<(Self, Response)> {
+    pub fn greet(
+        cluster: &Cluster,
+        config: ClientConfig,
+        hello: &ReplicationHello,
+    ) -> io::Result<(Self, ReplicationResponse)> {
         Self::greet_with_note(cluster, config, hello, &serde_json::to_vec(&Note::default())?)
     }
 
     pub fn greet_with_note(
         cluster: &Cluster,
         mut config: ClientConfig,
-        hello: &Hello,
+        hello: &ReplicationHello,
         note: &[u8],
-    ) -> io::Result<(Self, Response)> {
+    ) -> io::Result<(Self, ReplicationResponse)> {
         config.alpn_protocols = vec![PROTOCOL.to_vec()];
         let socket = TcpStream::connect(cluster.standby().address)?;
         socket.set_read_timeout(Some(TIMEOUT))?;
@@ -59,7 +63,7 @@ impl Peer {
         Ok((peer, response))
     }
 
-    pub fn exchange(&mut self, frame: &[u8]) -> io::Result<Response> {
+    pub fn exchange(&mut self, frame: &[u8]) -> io::Result<ReplicationResponse> {
         self.0.write_all(frame)?;
         let mut prefix = [0; 8];
         self.0.read_exact(&mut prefix)?;

@@ -5,10 +5,12 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_cluster::pki::{Authority, Clock, Issued, generate_cluster_id, member_server, unverified_client};
+use blixard_cluster::pki::{
+    Authority, CertificateClock, Issued, generate_cluster_id, member_server, unverified_client,
+};
 use blixard_model::replication::{CopyMode, CopyState, Denial};
 use blixard_model::types::{Attempt, ClusterEpoch, NodeId};
-use blixard_relay::wire::{Hello, PROTOCOL, Response};
+use blixard_relay::wire::{PROTOCOL, ReplicationHello, ReplicationResponse};
 use rustls::{ServerConnection, StreamOwned};
 
 use crate::cluster::Cluster;
@@ -17,7 +19,7 @@ use crate::host::Host;
 use crate::pattern;
 use crate::peer::{Peer, as_member, hello};
 
-fn response_to(cluster: &Cluster, host: usize, hello: &Hello) -> Response {
+fn response_to(cluster: &Cluster, host: usize, hello: &ReplicationHello) -> ReplicationResponse {
     Peer::greet(cluster, as_member(&cluster.hosts[host].identity), hello).unwrap().1
 }
 
@@ -25,14 +27,14 @@ fn response_to(cluster: &Cluster, host: usize, hello: &Hello) -> Response {
 fn a_standby_serves_only_its_primary_in_the_current_attempt() {
     let mut cluster = Cluster::replicated(2);
     let attempt = cluster.record.attempt;
-    let resumed = Hello { resumes: true, ..hello(&cluster) };
+    let resumed = ReplicationHello { resumes: true, ..hello(&cluster) };
     for (host, hello) in [
         (2, resumed.clone()),
-        (0, Hello { attempt: Attempt(attempt.0 - 1), ..resumed.clone() }),
-        (0, Hello { attempt: Attempt(attempt.0 + 1), ..resumed.clone() }),
-        (0, Hello { instance: "db-1".parse().unwrap(), ..resumed.clone() }),
+        (0, ReplicationHello { attempt: Attempt(attempt.0 - 1), ..resumed.clone() }),
+        (0, ReplicationHello { attempt: Attempt(attempt.0 + 1), ..resumed.clone() }),
+        (0, ReplicationHello { instance: "db-1".parse().unwrap(), ..resumed.clone() }),
     ] {
-        assert_eq!(response_to(&cluster, host, &hello), Response::Denied(Denial::Unexpected), "{hello:?}");
+        assert_eq!(response_to(&cluster, host, &hello), ReplicationResponse::Denied(Denial::Unexpected), "{hello:?}");
     }
     let foreign = Authority::create(generate_cluster_id()).unwrap().identify(NodeId(1)).unwrap();
     let mut with_foreign_certificate = unverified_client();
@@ -46,7 +48,7 @@ fn a_standby_serves_only_its_primary_in_the_current_attempt() {
 
     cluster.stop_guest();
     for hello in [resumed, hello(&cluster)] {
-        assert_eq!(response_to(&cluster, 0, &hello), Response::Denied(Denial::Sealed));
+        assert_eq!(response_to(&cluster, 0, &hello), ReplicationResponse::Denied(Denial::Sealed));
     }
 }
 
@@ -94,7 +96,7 @@ fn reissue(host: &mut Host, trusted: &[&Authority]) {
     let certificate = trusted[0].issue(&host.identity.request().unwrap(), ClusterEpoch::FIRST, host.identity.node);
     let authorities = trusted.iter().map(|authority| authority.certificate().to_vec()).collect();
     let issued = Issued { authorities, certificate: certificate.unwrap() };
-    host.set_identity(host.identity.reissued(issued, Clock::default()).unwrap());
+    host.set_identity(host.identity.reissued(issued, CertificateClock::default()).unwrap());
 }
 
 #[test]

@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use blixard_host::volumes::set_aside::Reason;
+use blixard_host::volumes::set_aside::SetAsideReason;
 use blixard_model::replication::{CopyMode, CopyState};
 
 use crate::cluster::Cluster;
@@ -80,7 +80,7 @@ fn a_rollback_by_one_write_sets_the_copy_aside_once() {
     let (snapshot, later) = write_after_snapshot(&mut cluster);
     crash_primary(&mut cluster, |host| snapshot.restore(host));
     crash_primary(&mut cluster, |_| {});
-    assert_eq!(cluster.standby().set_aside(), [(Reason::PrimaryOlder, later)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::PrimaryOlder, later)]);
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn a_primary_does_not_catch_up_by_writing_while_its_standby_is_down() {
 
     cluster.hosts[1].start_relay();
     cluster.wait_for_copy(CopyState::InSync);
-    assert_eq!(cluster.standby().set_aside(), [(Reason::PrimaryOlder, later)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::PrimaryOlder, later)]);
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn a_rollback_under_a_running_guest_ends_the_guarantee() {
         }
         cluster.wait_for_resync();
         cluster.assert_equal();
-        assert_eq!(cluster.standby().set_aside(), [(Reason::PrimaryOlder, later)]);
+        assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::PrimaryOlder, later)]);
     }
 }
 
@@ -145,7 +145,7 @@ fn writes_that_only_a_resync_has_copied_are_kept() {
             snapshot.restore(host);
             host.expect_edits();
         });
-        assert_eq!(cluster.standby().set_aside(), [(Reason::PrimaryOlder, later)]);
+        assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::PrimaryOlder, later)]);
     }
 }
 

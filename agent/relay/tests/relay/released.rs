@@ -7,13 +7,13 @@ use std::process::Command;
 
 use blixard_host::files::FileIdentity;
 use blixard_host::volumes::note::Note;
-use blixard_model::migration::{BlockedReason, Failure};
+use blixard_model::migration::{BlockedReason, MigrationFailure};
 use blixard_model::replication::{CopyMode, Denial};
 use blixard_model::types::{Attempt, BootTime};
 use blixard_relay::migration::wire as migration;
 use blixard_relay::wire::{
-    self, Content, Durability, Extent, Hello, HelloPayload, ImageSpec, Position, Proof, Receipt, Request, Response,
-    Watermark,
+    self, AssumedContent, CopyPosition, Durability, HelloPayload, ImageExtent, ImageSpec, Proof, Receipt,
+    ReplicationHello, ReplicationRequest, ReplicationResponse, Watermark,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -46,7 +46,7 @@ fn assert_released(protocol: &[u8], lines: &[String]) {
 
 #[test]
 fn the_messages_about_volumes_keep_their_released_bytes() {
-    let hello = Hello {
+    let hello = ReplicationHello {
         instance: instance(),
         attempt: Attempt(300),
         resumes: true,
@@ -54,20 +54,23 @@ fn the_messages_about_volumes_keep_their_released_bytes() {
         allocated_bytes: 4096,
         lineages: [[1; 16], [2; 16]],
     };
-    let extent = Extent { image: 1, offset: 1 << 33, bytes: 512 };
+    let extent = ImageExtent { image: 1, offset: 1 << 33, bytes: 512 };
     let requests = [
-        Request::Write(extent),
-        Request::Zero(extent),
-        Request::Compare(extent, None),
-        Request::Compare(extent, Some([3; 32])),
-        Request::Repair(extent, [4; 32]),
-        Request::Finish,
-        Request::Note,
-        Request::Ping,
+        ReplicationRequest::Write(extent),
+        ReplicationRequest::Zero(extent),
+        ReplicationRequest::Compare(extent, None),
+        ReplicationRequest::Compare(extent, Some([3; 32])),
+        ReplicationRequest::Repair(extent, [4; 32]),
+        ReplicationRequest::Finish,
+        ReplicationRequest::Note,
+        ReplicationRequest::Ping,
     ];
-    let mut responses = vec![Response::Done, Response::Differs, Response::Failed("why".to_owned())];
-    responses.extend([Content::Known, Content::Blank, Content::Unknown].map(Response::Welcome));
-    responses.extend([Denial::Unexpected, Denial::Sealed, Denial::Lost].map(Response::Denied));
+    let mut responses =
+        vec![ReplicationResponse::Done, ReplicationResponse::Differs, ReplicationResponse::Failed("why".to_owned())];
+    responses.extend(
+        [AssumedContent::Known, AssumedContent::Blank, AssumedContent::Unknown].map(ReplicationResponse::Welcome),
+    );
+    responses.extend([Denial::Unexpected, Denial::Sealed, Denial::Lost].map(ReplicationResponse::Denied));
     let all = [lines("hello", &[hello]), lines("request", &requests), lines("response", &responses)];
     assert_released(wire::PROTOCOL, &all);
     assert_eq!(wire::MAX_PAYLOAD_BYTES, 4 << 20, "a released relay sends and accepts this much");
@@ -82,7 +85,7 @@ fn the_durability_of_a_copy_keeps_its_released_bytes() {
 
 #[test]
 fn a_proof_is_invisible_to_a_primary_and_absent_from_a_standby_before_level_11() {
-    let proof = Proof { position: Position { attempt: Attempt(300), syncs: 7 }, closed: None };
+    let proof = Proof { position: CopyPosition { attempt: Attempt(300), syncs: 7 }, closed: None };
     let payload = Receipt::encode(Durability::Synced(2), proof);
     assert_eq!(payload, [1, 2, 0xac, 2, 7, 0]);
     assert_eq!(postcard::from_bytes(&payload), Ok(Durability::Synced(2)));
@@ -95,7 +98,7 @@ fn a_proof_is_invisible_to_a_primary_and_absent_from_a_standby_before_level_11()
 /// Level 11 appends a proof to the durability.
 #[test]
 fn the_proof_of_a_closed_copy_keeps_its_released_bytes() {
-    let proof = Proof { position: Position { attempt: Attempt(300), syncs: 7 }, closed: Some([9; 16]) };
+    let proof = Proof { position: CopyPosition { attempt: Attempt(300), syncs: 7 }, closed: Some([9; 16]) };
     let released = [&[2, 0xac, 2, 7, 1][..], &[9; 16]].concat();
     assert_eq!(Receipt::encode(Durability::Closed, proof), released);
     assert_eq!(Receipt::decode(&released), Receipt { durability: Some(Durability::Closed), proof: Some(proof) });
@@ -126,22 +129,22 @@ fn the_name_of_a_closed_copy_keeps_its_released_value() {
 fn the_messages_of_a_migration_keep_their_released_bytes() {
     let booted = "/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-microvm-qemu-db-0".parse().unwrap();
     let guest = migration::GuestProfile { booted, cpu: [("leaf".to_owned(), 1 << 31)].into() };
-    let hello = migration::Hello { instance: instance(), attempt: Attempt(300), guest };
-    let messages = [migration::Message::Stream, migration::Message::End(BootTime(1 << 40))];
+    let hello = migration::MigrationHello { instance: instance(), attempt: Attempt(300), guest };
+    let messages = [migration::MigrationMessage::Stream, migration::MigrationMessage::End(BootTime(1 << 40))];
     let failures = [
-        Failure::Cancelled,
-        Failure::Stopped,
-        Failure::TargetUnavailable,
-        Failure::CopyOutOfSync,
-        Failure::TimedOut,
-        Failure::NotConverged(900),
-        Failure::NoQuorum,
-        Failure::Blocked(BlockedReason::CpuVendor("beta".parse().unwrap())),
-        Failure::Unsupported("why".to_owned()),
-        Failure::Error("why".to_owned()),
+        MigrationFailure::Cancelled,
+        MigrationFailure::Stopped,
+        MigrationFailure::TargetUnavailable,
+        MigrationFailure::CopyOutOfSync,
+        MigrationFailure::TimedOut,
+        MigrationFailure::NotConverged(900),
+        MigrationFailure::NoQuorum,
+        MigrationFailure::Blocked(BlockedReason::CpuVendor("beta".parse().unwrap())),
+        MigrationFailure::Unsupported("why".to_owned()),
+        MigrationFailure::Error("why".to_owned()),
     ];
-    let mut responses = vec![migration::Response::Welcome(BootTime(1 << 41))];
-    responses.extend(failures.map(migration::Response::Failed));
+    let mut responses = vec![migration::MigrationResponse::Welcome(BootTime(1 << 41))];
+    responses.extend(failures.map(migration::MigrationResponse::Failed));
     let all = [lines("hello", &[hello]), lines("message", &messages), lines("response", &responses)];
     assert_released(migration::PROTOCOL, &all);
 }

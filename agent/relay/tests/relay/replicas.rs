@@ -6,7 +6,7 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use blixard_host::relay::{Request, write_line};
+use blixard_host::relay::{ControlRequest, write_line};
 use blixard_host::runner::declared_volumes::DeclaredVolume;
 use blixard_model::replication::{CopyMode, CopyReport, CopyState};
 use blixard_model::types::Hash;
@@ -227,7 +227,7 @@ fn the_connection_of_a_launcher_that_has_given_up_is_closed() {
     let mut cluster = Cluster::replicated(1);
     cluster.has_quorum = false;
     let launcher = UnixStream::connect(cluster.primary().run_dir.relay_socket()).unwrap();
-    write_line(&launcher, &Request::Diverge(instance())).unwrap();
+    write_line(&launcher, &ControlRequest::Diverge(instance())).unwrap();
     launcher.shutdown(Shutdown::Write).and_then(|()| launcher.set_nonblocking(true)).unwrap();
     cluster.wait_for(|_| matches!((&launcher).read(&mut [0]), Ok(0)));
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use blixard_host::volumes::note::Note;
 use blixard_model::replication::{CopyMode, CopyState};
-use blixard_relay::wire::{Extent, Request, Response};
+use blixard_relay::wire::{ImageExtent, ReplicationRequest, ReplicationResponse};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
 use crate::cluster::Cluster;
@@ -18,7 +18,7 @@ fn begin_resync(cluster: &mut Cluster) -> Peer {
     let mut greeted = None;
     cluster.wait_for(|cluster| {
         greeted = Peer::greet(cluster, as_member(&cluster.primary().identity), &hello(cluster)).ok();
-        matches!(greeted, Some((_, Response::Welcome(_))))
+        matches!(greeted, Some((_, ReplicationResponse::Welcome(_))))
     });
     greeted.unwrap().0
 }
@@ -28,7 +28,7 @@ fn with_complete_copy() -> (Cluster, Peer) {
     let mut cluster = Cluster::new(CopyMode::Replica, 2);
     cluster.hosts[0].stop_relay();
     let mut peer = begin_resync(&mut cluster);
-    assert_eq!(peer.exchange(&frame(&Request::Finish, &[])).unwrap(), Response::Done);
+    assert_eq!(peer.exchange(&frame(&ReplicationRequest::Finish, &[])).unwrap(), ReplicationResponse::Done);
     (cluster, peer)
 }
 
@@ -36,10 +36,11 @@ fn with_complete_copy() -> (Cluster, Peer) {
 fn the_first_commit_of_the_undo_log_covers_all_writes_that_have_arrived() {
     let (mut cluster, _) = with_complete_copy();
     let mut peer = begin_resync(&mut cluster);
-    let [first, last] = [0, MIB].map(|offset| frame(&Request::Write(Extent { image: 0, offset, bytes: 1 }), &[1]));
+    let [first, last] =
+        [0, MIB].map(|offset| frame(&ReplicationRequest::Write(ImageExtent { image: 0, offset, bytes: 1 }), &[1]));
     // This ends the session before the last write can cause a commit of its own.
-    let invalid = frame(&Request::Note, &[]);
-    assert!(matches!(peer.exchange(&[first, invalid, last].concat()), Ok(Response::Failed(_))));
+    let invalid = frame(&ReplicationRequest::Note, &[]);
+    assert!(matches!(peer.exchange(&[first, invalid, last].concat()), Ok(ReplicationResponse::Failed(_))));
     let marks = fs::read(cluster.standby().copy("../undo/blocks").join(DATA)).unwrap();
     assert_eq!([marks[0], marks[1], marks[16]], [1, 0, 1]);
 }
@@ -53,10 +54,10 @@ fn a_note_is_acknowledged_while_its_write_hangs_and_is_written_again_after_a_fai
     mknodat(CWD, &temporary, FileType::Fifo, Mode::RWXU, 0).unwrap();
     let note = serde_json::to_vec(&Note { checkpoint: 7, ..Note::default() }).unwrap();
     peer.0.sock.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    let response = peer.exchange(&frame(&Request::Note, &note));
+    let response = peer.exchange(&frame(&ReplicationRequest::Note, &note));
     fs::rename(temporary, &moved).unwrap();
     let _reader = File::options().read(true).write(true).open(moved).unwrap();
-    assert_eq!(response.unwrap(), Response::Done);
+    assert_eq!(response.unwrap(), ReplicationResponse::Done);
     cluster.wait_for(|_| fs::read_to_string(&record).unwrap().contains(r#""checkpoint":7"#));
 }
 

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use blixard_host::relay::{Comparison, RelayError, verify};
-use blixard_host::volumes::set_aside::Reason;
+use blixard_host::volumes::set_aside::SetAsideReason;
 use blixard_model::replication::{CopyMode, CopyState};
 use blixard_model::types::Timestamp;
 
@@ -32,7 +32,7 @@ fn a_copy_that_differs_is_reported_and_set_aside_before_it_is_repaired() {
     assert_eq!(compare(&mut cluster).unwrap(), differing);
     cluster.wait_for(|cluster| cluster.record.attempt != attempt && cluster.record.copy == CopyState::InSync);
     cluster.assert_equal();
-    assert_eq!(cluster.standby().set_aside(), [(Reason::CopiesDiffered, other_version)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::CopiesDiffered, other_version)]);
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn a_scheduled_comparison_finds_a_difference_and_keeps_both_versions() {
     cluster.hosts[0].start_relay();
     cluster.wait_for_resync();
     cluster.assert_equal();
-    assert_eq!(cluster.standby().set_aside(), [(Reason::CopiesDiffered, other_version)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::CopiesDiffered, other_version)]);
     assert!(compared_at(&cluster) > Timestamp(1));
 }
 
@@ -95,7 +95,7 @@ fn a_move_to_a_damaged_copy_does_not_overwrite_the_good_version() {
     assert_eq!(cluster.copy(), good);
     assert_eq!(compare(&mut cluster).unwrap().differing_bytes, MIB);
     cluster.wait_for(|cluster| !cluster.standby().set_aside().is_empty());
-    assert_eq!(cluster.standby().set_aside(), [(Reason::CopiesDiffered, good)]);
+    assert_eq!(cluster.standby().set_aside(), [(SetAsideReason::CopiesDiffered, good)]);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn fail_over_before_repair(next: usize) {
     cluster.start_guest();
     cluster.wait_for_copy(CopyState::InSync);
     cluster.wait_for(|cluster| !cluster.hosts[0].volume("").exists());
-    assert_eq!(cluster.hosts[0].set_aside(), [(Reason::CopiesDiffered, good)]);
+    assert_eq!(cluster.hosts[0].set_aside(), [(SetAsideReason::CopiesDiffered, good)]);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use blixard_sys::error_chain;
 
 use super::extract::{ExtractError, Top, extract};
 use crate::client::Client;
-use crate::commands::ssh::session::Session;
+use crate::commands::ssh::session::SshSession;
 use crate::error::{CliError, CliResult};
 
 /// The exit status of the script in a guest without tar.
@@ -42,7 +42,7 @@ impl Download {
     }
 
     /// Copies the files, and returns the exit status of the guest's command.
-    pub async fn run(&self, session: &Session<'_>, client: Client) -> CliResult {
+    pub async fn run(&self, session: &SshSession<'_>, client: Client) -> CliResult {
         let (output, input) = io::pipe().map_err(|source| CliError::Ssh { program: "ssh", source })?;
         let download = self.clone();
         let receiving = tokio::task::spawn_blocking(move || download.receive(output));

@@ -15,14 +15,14 @@ use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::client::follow::{BROKEN_PIPE, stdout_closed, wait_for_removal};
-use crate::client::{Client, Route};
+use crate::client::{Client, GlobalOptions};
 use crate::error::{CliError, CliResult};
 
 /// How long ssh gets to report the remote command's exit status after standard output is closed.
 const EXIT_GRACE: Duration = Duration::from_secs(2);
 
 /// A login to a guest's SSH server.
-pub struct Session<'a> {
+pub struct SshSession<'a> {
     pub socket: &'a Path,
     pub user: &'a str,
     pub instance: &'a str,
@@ -37,7 +37,7 @@ pub struct CopyLogin {
     pub private_key: Option<String>,
 }
 
-impl Session<'_> {
+impl SshSession<'_> {
     /// Runs `program`, which is ssh or scp, with the options of this login followed by `arguments`.
     pub async fn run(&self, client: Client, program: &'static str, arguments: &[String]) -> CliResult {
         self.run_into(client, program, arguments, Stdio::inherit()).await
@@ -107,7 +107,7 @@ impl Session<'_> {
     /// Returns `program` with the environment and the options of this login.
     fn command(&self, program: &str, proxy_command: &str, key_file: Option<&OwnedFd>) -> Command {
         let mut command = Command::new(program);
-        if let Some(remote) = Route::remote_for(self.socket) {
+        if let Some(remote) = GlobalOptions::remote_for(self.socket) {
             command.env("BLIXARD_IDENTITY", &remote.identity);
             command.envs(remote.address().map(|address| ("BLIXARD_HOST", address.to_string())));
         }

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use blixard_host::task_output::MAX_BYTES;
 use blixard_proto::api::{self as proto, TaskOutputEnd};
 
-use super::wait::{Outage, find_with_retry};
+use super::wait::{FailureStreak, find_with_retry};
 use crate::client::Client;
 use crate::commands::logs::plain;
 use crate::error::{CliError, CliResult};
@@ -61,7 +61,7 @@ fn request(task: &proto::Task, wait: bool) -> proto::ReadTaskOutputRequest {
 /// Calls `on_output` before each write. Resumes after a lost connection, for as long as the task has not finished.
 pub async fn stream(client: &mut Client, task: &proto::Task, on_output: impl Fn()) -> Result<Streamed, CliError> {
     let mut request = request(task, true);
-    let mut outage = Outage::default();
+    let mut outage = FailureStreak::default();
     let mut stdout_filter = std::io::stdout().is_terminal().then(TerminalFilter::default);
     let mut stderr_filter = std::io::stderr().is_terminal().then(TerminalFilter::default);
 
@@ -71,7 +71,7 @@ pub async fn stream(client: &mut Client, task: &proto::Task, on_output: impl Fn(
             Err(status) => {
                 let error = CliError::Rpc(status);
                 if error.is_unreachable() && find_with_retry(client, &task.name).await?.exit.is_empty() {
-                    outage = Outage::default();
+                    outage = FailureStreak::default();
                 }
                 match outage.pause(error).await {
                     Ok(()) => continue,
@@ -79,7 +79,7 @@ pub async fn stream(client: &mut Client, task: &proto::Task, on_output: impl Fn(
                 }
             }
         };
-        outage = Outage::default();
+        outage = FailureStreak::default();
 
         for chunk in &reply.chunks {
             on_output();

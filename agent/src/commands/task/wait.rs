@@ -23,11 +23,11 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Consecutive failed requests.
 #[derive(Default)]
-pub struct Outage {
+pub struct FailureStreak {
     since: Option<Instant>,
 }
 
-impl Outage {
+impl FailureStreak {
     /// Waits before the next attempt, or returns `error` if it is permanent or the outage has lasted too long.
     pub async fn pause(&mut self, error: CliError) -> Result<(), CliError> {
         use tonic::Code::{Cancelled, DeadlineExceeded, ResourceExhausted};
@@ -44,7 +44,7 @@ impl Outage {
 
 /// Like [`find`], and retries during an outage.
 pub async fn find_with_retry(client: &mut Client, name: &str) -> Result<proto::Task, CliError> {
-    let mut outage = Outage::default();
+    let mut outage = FailureStreak::default();
     loop {
         match find(client, name).await {
             Err(error) => outage.pause(error).await?,

@@ -9,7 +9,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 
 use crate::client::connect;
-use crate::commands::volume::request::{Request, UNREACHABLE_TIMEOUT, failed, stale_status};
+use crate::commands::volume::request::{UNREACHABLE_TIMEOUT, VolumeJobRequest, failed, stale_status};
 use crate::error::CliError;
 use crate::error::code::ErrorCode;
 use crate::options::WriteOptions;
@@ -21,7 +21,7 @@ const END_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A job that is yet to be started, with its parameters.
 pub struct PlannedJob {
-    pub request: Request,
+    pub request: VolumeJobRequest,
     pub trial: proto::TrialSpec,
     /// A host that has room for the copy, if that of the instance has none.
     pub spare_host: Option<String>,
@@ -38,7 +38,8 @@ pub async fn plan(
     let mut jobs = Vec::new();
     for proto::TrialPlan { instance, host, spec, spare_host } in reply.into_inner().plans {
         let host = if host.is_empty() { substitute(&stale_status(options).await?) } else { host };
-        let request = Request { host, id: JobId::random(), spec: proto::VolumeJobSpec::new(operation, &instance) };
+        let request =
+            VolumeJobRequest { host, id: JobId::random(), spec: proto::VolumeJobSpec::new(operation, &instance) };
         let spare_host = Some(spare_host).filter(|host| !host.is_empty());
         jobs.push(PlannedJob { request, trial: spec.unwrap_or_default(), spare_host });
     }
@@ -63,7 +64,7 @@ pub struct TrialJob<'a> {
 
 impl<'a> TrialJob<'a> {
     /// Fails only if the user may not start the job.
-    pub async fn start(socket: &'a Path, request: Request, trial: proto::TrialSpec) -> Result<Self, CliError> {
+    pub async fn start(socket: &'a Path, request: VolumeJobRequest, trial: proto::TrialSpec) -> Result<Self, CliError> {
         let mut unstarted = Self::new(socket, request);
         let proto::VolumeJob { host, id, spec, .. } = unstarted.job.clone();
         let start = async {
@@ -82,12 +83,12 @@ impl<'a> TrialJob<'a> {
     }
 
     /// Returns a job that was not started, because of `error`.
-    pub fn refused(socket: &'a Path, request: Request, error: &CliError) -> Self {
+    pub fn refused(socket: &'a Path, request: VolumeJobRequest, error: &CliError) -> Self {
         let unstarted = Self::new(socket, request);
         Self { job: failed(unstarted.job, error), ..unstarted }
     }
 
-    fn new(socket: &'a Path, Request { host, id, spec }: Request) -> Self {
+    fn new(socket: &'a Path, VolumeJobRequest { host, id, spec }: VolumeJobRequest) -> Self {
         let job = proto::VolumeJob { host, id: id.as_str().to_owned(), spec: Some(spec), ..<_>::default() };
         Self { socket, job, status: proto::TrialStatus::default(), private_key: None, last_seen: Instant::now() }
     }

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::job::{self, TrialJob};
 use super::narrator::Narrator;
 use crate::commands::volume::meter::interrupted;
-use crate::commands::volume::request::Request;
+use crate::commands::volume::request::VolumeJobRequest;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
 use crate::output::json::some;
@@ -113,7 +113,7 @@ pub async fn rehearse(manifest: Vec<u8>, only: &[VmName], options: &WriteOptions
 }
 
 /// Boots the backups that these jobs would verify.
-pub async fn boot_backups(requests: Vec<Request>, options: &WriteOptions) -> CliResult {
+pub async fn boot_backups(requests: Vec<VolumeJobRequest>, options: &WriteOptions) -> CliResult {
     let mut jobs = Vec::new();
     for mut request in requests {
         request.spec.operation = VolumeOperation::BootBackup.to_string();
@@ -128,7 +128,7 @@ pub async fn boot_backups(requests: Vec<Request>, options: &WriteOptions) -> Cli
 }
 
 async fn run(
-    jobs: Vec<(Request, Result<proto::TrialSpec, CliError>)>,
+    jobs: Vec<(VolumeJobRequest, Result<proto::TrialSpec, CliError>)>,
     options: &WriteOptions,
 ) -> Result<Results, CliError> {
     let mut by_host = BTreeMap::<_, Vec<_>>::new();
@@ -136,7 +136,7 @@ async fn run(
         by_host.entry(job.0.host.clone()).or_default().push(job);
     }
     let is_interrupted = Cell::new(false);
-    let run_in_turn = async |jobs: Vec<(Request, Result<_, CliError>)>| {
+    let run_in_turn = async |jobs: Vec<(VolumeJobRequest, Result<_, CliError>)>| {
         let mut results = Vec::new();
         for (request, trial) in jobs.into_iter().take_while(|_| !is_interrupted.get()) {
             let mut copy = match trial {

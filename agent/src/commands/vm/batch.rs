@@ -18,14 +18,14 @@ use crate::output::error::ErrorReport;
 const MAX_CONCURRENT: usize = 16;
 
 /// The progress of one command. With a single VM, an error is returned unchanged instead of being collected.
-pub(super) struct Batch {
+pub(super) struct VmBatch {
     operation: &'static str,
     output: OutputFormat,
     total: usize,
     failed: Vec<String>,
 }
 
-impl Batch {
+impl VmBatch {
     pub fn new(operation: &'static str, total: usize, output: OutputFormat) -> Self {
         Self { operation, output, total, failed: Vec::new() }
     }

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use blixard_core::predict::reach::{Traffic, Verdict};
+use blixard_core::predict::reach::{Reachability, Traffic};
 use blixard_proto::api as proto;
 use clap::Args;
 use serde_json::json;
@@ -38,7 +38,7 @@ pub async fn reach(ReachArgs { from, to, traffic, options }: ReachArgs) -> CliRe
     }
     let json = || json!({ "verdict": verdict, "paths": paths, "warnings": warnings });
     let _ = options.output.print_result(&with_warnings(text, &warnings), json)?;
-    Ok(if verdict == Verdict::Allowed.to_string() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if verdict == Reachability::Allowed.to_string() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 pub async fn show(options: &ReadOptions, name: &str) -> CliResult {

@@ -12,11 +12,11 @@ use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::state::{InstanceState, MigrationPhase};
 use clap::Args;
 
-use super::batch::{Batch, checked_names};
+use super::batch::{VmBatch, checked_names};
 use super::budget::within_budget;
-use super::move_target::{Target, TargetChooser};
+use super::move_target::{MoveTarget, TargetChooser};
 use super::outdated;
-use crate::client::handover::Handover;
+use crate::client::handover::AwaitedHandover;
 use crate::client::lookup::only_instance;
 use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
@@ -97,12 +97,12 @@ async fn move_named(mut client: Client, args: &MoveArgs, names: Vec<String>) -> 
     }
 
     if *cancel {
-        let mut batch = Batch::new("cancel the moves of", names.len(), options.output);
+        let mut batch = VmBatch::new("cancel the moves of", names.len(), options.output);
         batch.each(&names, async |name| cancel_move(&mut client, &found[name].name, args).await).await?;
         return batch.finish();
     }
 
-    let mut batch = Batch::new("move", names.len(), options.output);
+    let mut batch = VmBatch::new("move", names.len(), options.output);
     let mut chooser = TargetChooser::default();
     let moves = batch.each(&names, async |name| prepare(&mut client, &mut chooser, args, &found[name]).await).await?;
     if moves.iter().any(|one| one.needs_plan) {
@@ -165,7 +165,7 @@ async fn prepare(
     let to = if let Some(to) = to {
         to.to_string()
     } else {
-        let Target { host, why } = chooser.choose(client, found).await?;
+        let MoveTarget { host, why } = chooser.choose(client, found).await?;
         options.output.print_progress(&format!("the target of {} is {host}, {why}\n", found.name))?;
         host
     };
@@ -233,7 +233,7 @@ pub async fn move_and_wait(mut client: Client, request: proto::MoveRequest, opti
     let to = &request.to;
     let begun = within_budget(options.output, async || client.r#move(request.clone()).await).await?;
     if begun.with_volumes || begun.live {
-        return Handover { name, to, begun }.wait(options).await;
+        return AwaitedHandover { name, to, begun }.wait(options).await;
     }
     let progress = |status: &proto::StatusReply| move_progress(name, to, begun.generation, status);
     watch(progress, client, options.path(), options.output, |_| format!("{name} is running on {to}")).await

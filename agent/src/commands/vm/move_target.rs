@@ -9,7 +9,7 @@ use blixard_proto::state::SyncState;
 use crate::client::Client;
 use crate::error::CliError;
 
-pub(super) struct Target {
+pub(super) struct MoveTarget {
     pub host: String,
     /// Why this host was chosen, as a clause that follows its name.
     pub why: String,
@@ -22,7 +22,7 @@ pub(super) struct TargetChooser {
 }
 
 impl TargetChooser {
-    pub async fn choose(&mut self, client: &mut Client, instance: &proto::Instance) -> Result<Target, CliError> {
+    pub async fn choose(&mut self, client: &mut Client, instance: &proto::Instance) -> Result<MoveTarget, CliError> {
         let freshness = proto::Freshness::Linearizable.into();
         let nodes = client.status(proto::StatusRequest { freshness }).await.map_err(CliError::Rpc)?.into_inner().nodes;
         let request = proto::ExplainRequest { vm: instance.name.clone(), freshness };
@@ -36,7 +36,7 @@ impl TargetChooser {
     }
 
     /// Returns the eligible host that has an in-sync standby, or else the one with the most free memory.
-    fn best(&self, explained: &proto::Explained, nodes: &[proto::Node]) -> Result<Target, CliError> {
+    fn best(&self, explained: &proto::Explained, nodes: &[proto::Node]) -> Result<MoveTarget, CliError> {
         let instance = explained.instance.clone().unwrap_or_default();
         let verdicts = if explained.move_targets.is_empty() { &explained.verdicts } else { &explained.move_targets };
         let mut others: Vec<_> =
@@ -47,13 +47,13 @@ impl TargetChooser {
 
         for standby in instance.standby.iter().chain(&instance.previous_standby) {
             if standby.state() == Some(SyncState::InSync) && eligible.contains(&&standby.host) {
-                return Ok(Target { host: standby.host.clone(), why: "which has its in-sync standby".to_owned() });
+                return Ok(MoveTarget { host: standby.host.clone(), why: "which has its in-sync standby".to_owned() });
             }
         }
 
         if let Some(host) = eligible.into_iter().min_by_key(|host| Reverse(self.free_mib(host, nodes))) {
             let why = format!("the eligible host with the most free memory ({} MiB)", self.free_mib(host, nodes));
-            return Ok(Target { host: host.clone(), why });
+            return Ok(MoveTarget { host: host.clone(), why });
         }
 
         let reasons: Vec<_> =

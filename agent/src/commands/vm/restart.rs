@@ -7,7 +7,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::InstanceState;
 use clap::Args;
 
-use super::batch::{Batch, checked_names};
+use super::batch::{VmBatch, checked_names};
 use super::budget::within_budget;
 use super::move_instance::move_progress;
 use crate::client::lookup::find;
@@ -38,7 +38,7 @@ pub struct RestartArgs {
 pub async fn restart(args: &RestartArgs) -> CliResult {
     let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
     let names = checked_names(&mut client, &args.names).await?;
-    let mut batch = Batch::new("restart", names.len(), args.options.output);
+    let mut batch = VmBatch::new("restart", names.len(), args.options.output);
     batch.each(&names, async |name| restart_named(client.clone(), args, name, &names).await).await?;
     batch.finish()
 }

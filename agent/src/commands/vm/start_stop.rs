@@ -12,7 +12,7 @@ use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 use clap::{ArgGroup, Args};
 
-use super::batch::{Batch, checked_vms};
+use super::batch::{VmBatch, checked_vms};
 use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
 use crate::error::{CliError, CliResult};
@@ -62,7 +62,7 @@ pub async fn start(args: &StartArgs) -> CliResult {
     let StartArgs { names, wait, timeout, options } = args;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let names = checked_vms(&mut client, names).await?;
-    let mut batch = Batch::new("start", names.len(), options.output);
+    let mut batch = VmBatch::new("start", names.len(), options.output);
     let requested = batch.each(&names, async |name| request_start(&client, name).await).await?;
     let complete = async |name: &VmName| {
         if !wait.waits() {
@@ -81,7 +81,7 @@ pub async fn stop(args: &StopArgs) -> CliResult {
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let names = checked_vms(&mut client, names).await?;
 
-    let mut batch = Batch::new("stop", names.len(), options.output);
+    let mut batch = VmBatch::new("stop", names.len(), options.output);
     let requested = batch.each(&names, async |name| request_stop(&mut client, name).await).await?;
     batch.concurrently(&requested, async |name: &VmName| complete_stop(&client, args, name).await).await?;
     batch.finish()

@@ -8,12 +8,12 @@ use blixard_host::account::AccountIds;
 use blixard_host::import::adopt::AdoptError;
 use blixard_host::import::adopt::declaration::declaration;
 use blixard_host::import::adopt::record::AdoptionRecord;
-use blixard_host::import::adopt::source::{Source, SourceName};
+use blixard_host::import::adopt::source::{AdoptionSource, SourceName};
 use blixard_host::import::adopt::stage::Adoption;
 use blixard_host::import::adopt::unit::StoppedUnit;
 use blixard_host::shell::word;
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::progress::Progress;
+use blixard_host::volumes::progress::VolumeProgress;
 use blixard_model::types::{InstanceId, VmName};
 use blixard_sys::error_chain;
 use blixard_volume_job::invalidate_copy;
@@ -86,7 +86,7 @@ pub async fn adopt(args: &AdoptArgs) -> CliResult {
     let unit = source.unit();
     let own_args = args.clone();
     let id = instance.clone();
-    let stop_and_copy = move |progress: &Progress| -> Result<_, AdoptError> {
+    let stop_and_copy = move |progress: &VolumeProgress| -> Result<_, AdoptError> {
         let adoption = Adoption::begin(&volumes, &id, &owner, &source, progress)?;
         let stopped = StoppedUnit::stop(&source.unit())?;
         let copied = copy(adoption, &own_args, &stopped, progress);
@@ -127,7 +127,7 @@ fn restart_old_vm(stopped: StoppedUnit, unit: &str, options: &WriteOptions) {
 }
 
 /// Describes a completed adoption, and what the user must do next.
-fn success_message(old: &SourceName, source: &Source, declaration: &str) -> String {
+fn success_message(old: &SourceName, source: &AdoptionSource, declaration: &str) -> String {
     let old = old.as_str();
     let copied = match source.volume_names().as_slice() {
         [] => "has no images to copy".to_owned(),
@@ -140,8 +140,8 @@ fn success_message(old: &SourceName, source: &Source, declaration: &str) -> Stri
     )
 }
 
-fn read_source(args: &AdoptArgs) -> Result<Source, AdoptError> {
-    let mut source = Source::read(&args.from, &args.vm)?;
+fn read_source(args: &AdoptArgs) -> Result<AdoptionSource, AdoptError> {
+    let mut source = AdoptionSource::read(&args.from, &args.vm)?;
     source.convert_shares(&args.convert_share)?;
     Ok(source)
 }
@@ -149,11 +149,16 @@ fn read_source(args: &AdoptArgs) -> Result<Source, AdoptError> {
 /// Verified copies that are not yet the instance's volumes.
 struct Copied {
     adoption: Adoption,
-    source: Source,
+    source: AdoptionSource,
     warnings: Vec<String>,
 }
 
-fn copy(adoption: Adoption, args: &AdoptArgs, unit: &StoppedUnit, progress: &Progress) -> Result<Copied, AdoptError> {
+fn copy(
+    adoption: Adoption,
+    args: &AdoptArgs,
+    unit: &StoppedUnit,
+    progress: &VolumeProgress,
+) -> Result<Copied, AdoptError> {
     // Read the directory again, because it could change while the VM was running.
     let mut source = read_source(args)?;
     let warnings = adoption.copy(&mut source, progress)?;
@@ -167,7 +172,7 @@ async fn commit(
     options: &WriteOptions,
     instance: &InstanceId,
     config: &Config,
-) -> Result<Source, CliError> {
+) -> Result<AdoptionSource, CliError> {
     let own = config.name();
     if source.volume_names().is_empty() {
         return Ok(source);
@@ -184,7 +189,7 @@ async fn commit(
     is_reported.then_some(source).ok_or(CliError::Adopt(AdoptError::NotReported))
 }
 
-fn plan(args: &AdoptArgs, source: &Source, to: &Path, declaration: &str) -> String {
+fn plan(args: &AdoptArgs, source: &AdoptionSource, to: &Path, declaration: &str) -> String {
     let old = source.name.as_str();
     let unit = source.unit();
     let to = word(to);
@@ -216,7 +221,7 @@ fn plan(args: &AdoptArgs, source: &Source, to: &Path, declaration: &str) -> Stri
 }
 
 /// Returns the paragraphs that name the data that does not become a volume.
-fn not_copied(source: &Source) -> String {
+fn not_copied(source: &AdoptionSource) -> String {
     let paragraph = |heading: &str, lines: Vec<String>| {
         if lines.is_empty() { String::new() } else { format!("\n{heading}:\n  {}\n", lines.join("\n  ")) }
     };

@@ -13,7 +13,7 @@ use blixard_proto::state::{JobState, VolumeOperation};
 use clap::Args;
 use serde_json::json;
 
-use super::request::{Access, Place, Request, TargetArgs, Wait, failure, print_outcome, stale_status};
+use super::request::{Access, Place, TargetArgs, VolumeJobRequest, Wait, failure, print_outcome, stale_status};
 use crate::commands::trial::test;
 use crate::error::CliResult;
 use crate::options::{WaitByDefault, WriteOptions};
@@ -103,7 +103,8 @@ pub async fn prune(args: &PruneArgs) -> CliResult {
         Some(host) => host.to_string(),
         None => stale_status(&args.options).await?.cluster.unwrap_or_default().answered_by,
     };
-    let request = Request { host, id: JobId::random(), spec: proto::VolumeJobSpec::new(VolumeOperation::Prune, &"") };
+    let request =
+        VolumeJobRequest { host, id: JobId::random(), spec: proto::VolumeJobSpec::new(VolumeOperation::Prune, &"") };
     Place::Units(None, String::new()).run_all(vec![request], args.wait.into(), &args.options).await
 }
 
@@ -111,7 +112,7 @@ pub async fn back_up(args: &VolumeBackupArgs) -> CliResult {
     let place = args.target.place(args.directory.as_deref(), args.next_within)?;
     let output = args.options.output;
     let mut requests = place.requests(VolumeOperation::Backup, &args.names, &args.options).await?;
-    for Request { spec, .. } in &mut requests {
+    for VolumeJobRequest { spec, .. } in &mut requests {
         spec.keep = args.keep.map_or(0, NonZeroU32::get);
         spec.allow_unmounted = args.allow_unmounted;
     }
@@ -148,7 +149,12 @@ pub async fn list_backups(args: &BackupsArgs) -> CliResult {
 }
 
 /// Runs jobs that list backups or snapshots, and prints those as one table, or as the JSON field `field`.
-pub async fn print_listing(place: &Place, requests: Vec<Request>, field: &str, options: &WriteOptions) -> CliResult {
+pub async fn print_listing(
+    place: &Place,
+    requests: Vec<VolumeJobRequest>,
+    field: &str,
+    options: &WriteOptions,
+) -> CliResult {
     let mut is_complete = true;
     let report =
         |job: &proto::VolumeJob| print_outcome(job, options.output).map(|is_success| is_complete &= is_success);
@@ -178,7 +184,7 @@ pub async fn verify(args: &VerifyArgs) -> CliResult {
     for name in &args.names {
         requests.extend(place.requests_for_backups(VolumeOperation::Verify, name, Access::Original, options).await?);
     }
-    for Request { spec, .. } in &mut requests {
+    for VolumeJobRequest { spec, .. } in &mut requests {
         spec.name = args.at.clone().unwrap_or_default();
         spec.latest_only = args.latest;
     }

@@ -6,7 +6,7 @@ use blixard_proto::state::{VolumeOperation, VolumeState};
 use clap::Args;
 
 use super::list_volumes;
-use super::request::{Access, Place, Request, only, stale_status};
+use super::request::{Access, Place, VolumeJobRequest, only, stale_status};
 use crate::error::CliError;
 use crate::options::WriteOptions;
 
@@ -28,7 +28,7 @@ impl CopyAsArgs {
         operation: VolumeOperation,
         name: &str,
         options: &WriteOptions,
-    ) -> Result<Request, CliError> {
+    ) -> Result<VolumeJobRequest, CliError> {
         let access = if self.copy.is_some() { Access::Copy } else { Access::Original };
         let mut request = only(place.requests_for_backups(operation, name, access, options).await?, name)?;
         let Some(vm) = &self.copy else { return Ok(request) };

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use blixard_daemon::config::Config;
 use blixard_host::account::AccountIds;
 use blixard_host::import::adopt::declaration::volume_declaration;
-use blixard_host::import::boot::{Firmware, Hardware, declared_hardware};
-use blixard_host::import::{BOOT_DISK, ImportError, ImportRequest, Selection, prepare_import};
+use blixard_host::import::boot::{DiskHardware, Firmware, declared_hardware};
+use blixard_host::import::{BOOT_DISK, DiskSelection, ImportError, ImportRequest, prepare_import};
 use blixard_host::run_dir::RunDir;
 use blixard_host::runner::Runner;
 use blixard_host::volumes::VolumeDir;
@@ -65,9 +65,9 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     let owner = AccountIds::lookup(&config.vm_account(), None)
         .map_err(|error| CliError::Import(ImportError::Account(error)))?;
     let selection = match partition {
-        Some(number) => Selection::Partition(*number),
-        None if *whole_disk => Selection::for_disk(image),
-        None => Selection::FileSystem,
+        Some(number) => DiskSelection::Partition(*number),
+        None if *whole_disk => DiskSelection::for_disk(image),
+        None => DiskSelection::FileSystem,
     };
     let request =
         ImportRequest { source: source.clone(), image: image.clone(), selection, size_mib: *size, replaces: *replace };
@@ -131,9 +131,9 @@ fn declaration_advice(args: &ImportArgs, file_system: Option<&str>, size_mib: u6
 }
 
 /// Returns how the VM will use a disk: as declared, or by default.
-fn hardware(shown: &proto::Instance, image: &str) -> Option<Hardware> {
+fn hardware(shown: &proto::Instance, image: &str) -> Option<DiskHardware> {
     if shown.runner.is_empty() {
-        return Some(Hardware { firmware: (image == BOOT_DISK).then_some(Firmware::Uefi), sector_bytes: None });
+        return Some(DiskHardware { firmware: (image == BOOT_DISK).then_some(Firmware::Uefi), sector_bytes: None });
     }
     declared_hardware(&Runner::new(&shown.runner), image)
 }

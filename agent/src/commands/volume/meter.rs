@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use blixard_host::volumes::progress::{Progress, Step};
+use blixard_host::volumes::progress::{VolumeProgress, VolumeStep};
 use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
 use blixard_volume_job::{PreparedJob, progress_of};
@@ -48,8 +48,8 @@ impl Drop for Meter {
 }
 
 /// Runs `work` on another thread, with a meter.
-pub async fn with_meter<T: Send + 'static>(work: impl FnOnce(&Progress) -> T + Send + 'static) -> T {
-    let progress = Arc::<Progress>::default();
+pub async fn with_meter<T: Send + 'static>(work: impl FnOnce(&VolumeProgress) -> T + Send + 'static) -> T {
+    let progress = Arc::<VolumeProgress>::default();
     let own = Arc::clone(&progress);
     supervise(&progress, move || work(&own), || {}).await
 }
@@ -62,7 +62,7 @@ pub async fn run_job(PreparedJob { recorder, work }: PreparedJob) -> Result<prot
 
 /// Like [`with_meter`], for work that has its own `progress`. Calls `on_refresh` regularly.
 async fn supervise<T: Send + 'static>(
-    progress: &Progress,
+    progress: &VolumeProgress,
     work: impl FnOnce() -> T + Send + 'static,
     on_refresh: impl Fn(),
 ) -> T {
@@ -84,7 +84,7 @@ async fn supervise<T: Send + 'static>(
         };
 
         // A restart cannot be cancelled, and a second signal ends work that hangs, for example on a network share.
-        if is_signalled && (progress.report().step == Step::Restarting || progress.check().is_err()) {
+        if is_signalled && (progress.report().step == VolumeStep::Restarting || progress.check().is_err()) {
             drop(meter);
             _ = writeln!(io::stderr(), "interrupted; `blixard volume jobs` shows the outcome of a backup or restore");
             // The agent treats this like a killed job, which it completes or cleans up.

@@ -7,7 +7,7 @@ use blixard_daemon::volume_jobs::plan::{add_step, planning};
 use blixard_proto::api::OperationPlan;
 use blixard_proto::state::JobState;
 
-use super::request::{Place, Request, Wait, print_outcome};
+use super::request::{Place, VolumeJobRequest, Wait, print_outcome};
 use crate::confirm::ConfirmOptions;
 use crate::error::CliResult;
 use crate::options::{WaitByDefault, WriteOptions};
@@ -17,7 +17,7 @@ impl Place {
     /// as "restore db".
     pub async fn replace(
         &self,
-        mut requests: Vec<Request>,
+        mut requests: Vec<VolumeJobRequest>,
         what: &str,
         confirm: ConfirmOptions,
         wait: WaitByDefault,
@@ -25,7 +25,8 @@ impl Place {
     ) -> CliResult {
         let mut plan = OperationPlan::default();
         for request in &mut requests {
-            let planning = Request { host: request.host.clone(), id: JobId::random(), spec: planning(&request.spec) };
+            let planning =
+                VolumeJobRequest { host: request.host.clone(), id: JobId::random(), spec: planning(&request.spec) };
             let mut jobs = self.run(vec![planning], Wait::UntilFinished, options, |_| Ok(())).await?;
             let mut planned = jobs.pop().expect("each request has a job");
             if planned.state() != Some(JobState::Succeeded) {

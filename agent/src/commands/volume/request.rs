@@ -55,7 +55,7 @@ pub enum Place {
 }
 
 /// A job that is yet to be run or started.
-pub struct Request {
+pub struct VolumeJobRequest {
     pub host: String,
     pub id: JobId,
     pub spec: proto::VolumeJobSpec,
@@ -99,7 +99,7 @@ impl Place {
         }
     }
 
-    fn request(&self, operation: VolumeOperation, instance: &InstanceId, host: String) -> Request {
+    fn request(&self, operation: VolumeOperation, instance: &InstanceId, host: String) -> VolumeJobRequest {
         let target = match self {
             Self::Here(config, LocalOptions { directory: Some(directory), .. }) if is_configured(config, directory) => {
                 TargetKind::Directory.as_str().to_owned()
@@ -107,7 +107,7 @@ impl Place {
             Self::Here(..) => String::new(),
             Self::Units(_, target) => target.clone(),
         };
-        Request {
+        VolumeJobRequest {
             host,
             id: JobId::random(),
             spec: proto::VolumeJobSpec { target, ..proto::VolumeJobSpec::new(operation, instance) },
@@ -121,7 +121,7 @@ impl Place {
         operation: VolumeOperation,
         names: &[String],
         options: &WriteOptions,
-    ) -> Result<Vec<Request>, CliError> {
+    ) -> Result<Vec<VolumeJobRequest>, CliError> {
         // Use a stale read, so that backups also work without a quorum.
         let mut known = list_volumes(options, Freshness::Stale).await?;
         if operation == VolumeOperation::Backup {
@@ -147,7 +147,7 @@ impl Place {
         name: &str,
         access: Access,
         options: &WriteOptions,
-    ) -> Result<Vec<Request>, CliError> {
+    ) -> Result<Vec<VolumeJobRequest>, CliError> {
         let status = stale_status(options).await?;
         let is_host_given = self.host().is_some();
         let own = self.host().map_or_else(|| substitute(&status), ToString::to_string);
@@ -208,7 +208,7 @@ impl Place {
     /// Runs the jobs, and calls `report` with each as it finishes.
     pub async fn run(
         &self,
-        requests: Vec<Request>,
+        requests: Vec<VolumeJobRequest>,
         wait: Wait,
         options: &WriteOptions,
         mut report: impl FnMut(&proto::VolumeJob) -> Result<(), CliError>,
@@ -221,7 +221,7 @@ impl Place {
         let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
         let is_single = requests.len() == 1;
         let mut jobs = Vec::new();
-        for Request { host, id, spec } in requests {
+        for VolumeJobRequest { host, id, spec } in requests {
             let request =
                 proto::StartVolumeJobRequest { host, id: id.as_str().to_owned(), spec: Some(spec), trial: None };
             jobs.push(match self.start(&mut client, &request, options).await {
@@ -276,7 +276,7 @@ impl Place {
     }
 
     /// Runs jobs that succeed or fail as a whole, and prints their outcomes.
-    pub async fn run_all(&self, requests: Vec<Request>, wait: Wait, options: &WriteOptions) -> CliResult {
+    pub async fn run_all(&self, requests: Vec<VolumeJobRequest>, wait: Wait, options: &WriteOptions) -> CliResult {
         let output = options.output;
         let mut has_failed = false;
         let report = |job: &proto::VolumeJob| print_outcome(job, output).map(|is_success| has_failed |= !is_success);
@@ -297,13 +297,13 @@ impl Place {
 async fn run_here(
     config: &Config,
     local: &LocalOptions,
-    requests: Vec<Request>,
+    requests: Vec<VolumeJobRequest>,
     options: &WriteOptions,
     mut report: impl FnMut(&proto::VolumeJob) -> Result<(), CliError>,
 ) -> Result<Vec<proto::VolumeJob>, CliError> {
     let mut jobs = Vec::new();
     let mut moved = Vec::new();
-    for Request { spec, .. } in requests {
+    for VolumeJobRequest { spec, .. } in requests {
         let socket = AgentSocket { path: options.path().to_owned(), interceptor: HEADERS };
         let job = run_job(PreparedJob::new(config, &socket, spec, local.clone())?).await?;
         if job.successor.is_some() {
@@ -337,7 +337,7 @@ pub async fn stale_status(options: &WriteOptions) -> Result<proto::StatusReply, 
 }
 
 /// Returns the only request, for a command that changes one instance.
-pub fn only(mut requests: Vec<Request>, name: &str) -> Result<Request, CliError> {
+pub fn only(mut requests: Vec<VolumeJobRequest>, name: &str) -> Result<VolumeJobRequest, CliError> {
     if requests.len() == 1 {
         return Ok(requests.remove(0));
     }

@@ -7,7 +7,7 @@ use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
-use super::request::{Place, Request};
+use super::request::{Place, VolumeJobRequest};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::{WaitByDefault, WriteOptions};
@@ -37,11 +37,11 @@ pub struct RestoreCopyArgs {
 }
 
 impl CopyArgs {
-    fn request(&self, operation: VolumeOperation) -> Result<Request, CliError> {
+    fn request(&self, operation: VolumeOperation) -> Result<VolumeJobRequest, CliError> {
         let instance = instance_of(&self.directory).ok_or_else(|| CliError::NotSetAside(self.directory.clone()))?;
         let spec =
             proto::VolumeJobSpec { name: self.directory.clone(), ..proto::VolumeJobSpec::new(operation, &instance) };
-        Ok(Request { host: self.on.to_string(), id: JobId::random(), spec })
+        Ok(VolumeJobRequest { host: self.on.to_string(), id: JobId::random(), spec })
     }
 
     fn place(&self) -> Place {

@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::backup::print_listing;
 use super::copy_as::CopyAsArgs;
-use super::request::{Access, Place, Request};
+use super::request::{Access, Place, VolumeJobRequest};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::{WaitByDefault, WriteOptions};
@@ -73,7 +73,7 @@ const OWN_HOSTS: Place = Place::Units(None, String::new());
 
 impl InstanceArgs {
     /// Snapshots remain on a host after the volumes are gone.
-    async fn requests(&self, operation: VolumeOperation) -> Result<Vec<Request>, CliError> {
+    async fn requests(&self, operation: VolumeOperation) -> Result<Vec<VolumeJobRequest>, CliError> {
         let place = Place::Units(self.on.clone(), String::new());
         let mut requests = place.requests_for_backups(operation, &self.name, Access::Original, &self.options).await?;
         for request in &mut requests {
@@ -83,7 +83,7 @@ impl InstanceArgs {
     }
 }
 
-fn named(mut requests: Vec<Request>, snapshot: Option<&String>) -> Vec<Request> {
+fn named(mut requests: Vec<VolumeJobRequest>, snapshot: Option<&String>) -> Vec<VolumeJobRequest> {
     for request in &mut requests {
         request.spec.name = snapshot.cloned().unwrap_or_default();
     }
@@ -121,8 +121,10 @@ pub async fn undo_update(
     options: &WriteOptions,
 ) -> CliResult {
     let mut requests = OWN_HOSTS.requests(VolumeOperation::UndoUpdate, &[vm.to_string()], options).await?;
-    let reference =
-        |request: &Request| proto::VolumeJobRef { host: request.host.clone(), id: request.id.as_str().to_owned() };
+    let reference = |request: &VolumeJobRequest| proto::VolumeJobRef {
+        host: request.host.clone(),
+        id: request.id.as_str().to_owned(),
+    };
     let all: Vec<_> = requests.iter().map(reference).collect();
     for request in &mut requests {
         request.spec.peers = all.iter().filter(|peer| peer.id != request.id.as_str()).cloned().collect();

@@ -7,7 +7,7 @@ use blixard_proto::api::plan_operation_request::Operation;
 use clap::Args;
 
 use crate::client::connect;
-use crate::client::handover::Handover;
+use crate::client::handover::AwaitedHandover;
 use crate::client::lookup::only_instance;
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
@@ -43,7 +43,7 @@ pub async fn accept_copy(AcceptCopyArgs { instance, date, wait, confirm, options
     if wait.waits()
         && let Some(standby) = standby
     {
-        return Handover { name: &name, to: &standby.host, begun }.wait(options).await;
+        return AwaitedHandover { name: &name, to: &standby.host, begun }.wait(options).await;
     }
     options.output.print_message(&format!("{name} continues from the copy of {date}"))
 }

@@ -9,7 +9,7 @@ use blixard_sys::duration::age;
 
 use super::{Style, or_dash};
 use crate::output::releases;
-use crate::output::table::{Cell, Colour, Table};
+use crate::output::table::{Cell, Colour, TextTable};
 use crate::output::usage::InstanceDetails;
 use crate::output::volumes::standby;
 use crate::output::wrap::hang;
@@ -19,7 +19,7 @@ pub fn instances(instances: &[proto::Instance], style: Style) -> String {
     instance_table(instances, style).render(style.coloured)
 }
 
-pub fn instance_table(instances: &[proto::Instance], style: Style) -> Table {
+pub fn instance_table(instances: &[proto::Instance], style: Style) -> TextTable {
     let row = |instance: &proto::Instance| -> Vec<Cell> {
         vec![
             instance.name.as_str().into(),
@@ -32,7 +32,7 @@ pub fn instance_table(instances: &[proto::Instance], style: Style) -> Table {
             instance.reason.as_str().into(),
         ]
     };
-    let mut table = Table {
+    let mut table = TextTable {
         header: vec!["VM", "STATE", "HOST", "AGE", "RESTARTS", "OWNER", "ADDRESSES", "REASON"],
         rows: instances.iter().map(row).collect(),
     };

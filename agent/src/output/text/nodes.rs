@@ -7,7 +7,7 @@ use blixard_proto::state::{Availability, LeaseState};
 
 use super::Style;
 use super::instances::instances;
-use crate::output::table::{Cell, Colour, Table};
+use crate::output::table::{Cell, Colour, TextTable};
 use crate::output::width;
 use crate::output::wrap::fold;
 
@@ -17,10 +17,10 @@ pub fn nodes(nodes: &[proto::Node], style: Style) -> String {
     table.render(style.coloured)
 }
 
-pub fn node_table(nodes: &[proto::Node], style: Style) -> Table {
+pub fn node_table(nodes: &[proto::Node], style: Style) -> TextTable {
     let mut nodes: Vec<_> = nodes.iter().collect();
     nodes.sort_by_key(|node| &node.name);
-    Table {
+    TextTable {
         header: vec!["HOST", "ROLE", "STATE", "AGE", "LEASE", "CPUS FREE", "MEMORY FREE", "DISK FREE", "ADDRESS"],
         rows: nodes.iter().map(|node| node_row(node, style)).collect(),
     }

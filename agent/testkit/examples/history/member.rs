@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::pki::{ExpectedPeer, NodeIdentity, member_client};
-use blixard_cluster::store::Store;
+use blixard_cluster::store::StateStore;
 use blixard_core::state::SESSION_WINDOW;
 use blixard_daemon::enrollment::Enrollment;
 use blixard_history::{Change, Presence, Response};
-use blixard_model::command::{self, Command, Entry, Reply, Request};
+use blixard_model::command::{self, Command, LogEntry, Reply, RequestIdentity};
 use blixard_model::types::{ClientId, Timestamp};
 use blixard_proto::peer as proto;
 use fastrand::Rng;
@@ -41,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Fails if the copy is missing, unreadable or has no valid identity.
 pub fn identity(store: &Path) -> Result<NodeIdentity, String> {
     let failed = |error: &dyn std::error::Error| format!("{}: {}", store.display(), blixard_sys::error_chain(error));
-    let opened = Store::open(store).map_err(|error| failed(&error))?;
+    let opened = StateStore::open(store).map_err(|error| failed(&error))?;
     let kept = opened.ok_or_else(|| format!("{} does not exist", store.display()))?.identity();
     let identity = kept.map_err(|error| failed(&error))?;
     let identity = identity.ok_or_else(|| format!("{} does not belong to a cluster member", store.display()))?;
@@ -54,7 +54,7 @@ pub struct Client {
     addresses: Vec<SocketAddr>,
     tls: Arc<rustls::ClientConfig>,
     channels: BTreeMap<SocketAddr, Channel>,
-    request: Request,
+    request: RequestIdentity,
     pauses: Interval,
     rng: Rng,
 }
@@ -70,7 +70,7 @@ enum Attempt {
 impl Client {
     pub fn of(identity: &NodeIdentity, addresses: &[SocketAddr], mut rng: Rng) -> Self {
         let client = ClientId(rng.u128(..));
-        let request = Request::new(client, 0, 0, SESSION_WINDOW);
+        let request = RequestIdentity::new(client, 0, 0, SESSION_WINDOW);
         let tls = Arc::new(
             member_client(identity, ExpectedPeer::AnyMember).expect("the identity comes from a member's store"),
         );
@@ -109,7 +109,7 @@ impl Client {
         let address = self.addresses[self.rng.usize(..self.addresses.len())];
         let attempt_timeout = Duration::from_millis(self.rng.u64(ATTEMPT_TIMEOUT_MS));
         let Ok(Some(channel)) = timeout(attempt_timeout, self.channel(address)).await else { return Attempt::Refused };
-        let entry = Entry {
+        let entry = LogEntry {
             at: Timestamp(0),
             decided_in: None,
             request: Some(self.request.clone()),

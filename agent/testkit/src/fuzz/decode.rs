@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::state::{RowChange, State, Table};
-use blixard_model::command::{Command, Entry};
+use blixard_core::state::{RowChange, State, StateTable};
+use blixard_model::command::{Command, LogEntry};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{Failover, Generation, Level, NodeId};
 
@@ -47,8 +47,8 @@ pub fn entries(bytes: &[u8]) {
         if bytes.chance(4) {
             encoded = bytes.take(255).to_vec();
         }
-        if let Ok(entry) = Entry::decode(&encoded) {
-            assert_eq!(Entry::decode(&entry.encode()).expect("the value was just encoded"), entry);
+        if let Ok(entry) = LogEntry::decode(&encoded) {
+            assert_eq!(LogEntry::decode(&entry.encode()).expect("the value was just encoded"), entry);
             for RowChange { table, key, value } in apply_and_check_rejection(&mut state, index, &entry) {
                 match value {
                     Some(value) => rows.insert((table, key), value.to_vec()),
@@ -64,7 +64,7 @@ pub fn entries(bytes: &[u8]) {
 }
 
 /// Loads the rows as from a snapshot, first intact and then corrupted.
-fn check_row_loading(state: &State, rows: BTreeMap<(Table, Vec<u8>), Vec<u8>>, bytes: &mut Bytes) {
+fn check_row_loading(state: &State, rows: BTreeMap<(StateTable, Vec<u8>), Vec<u8>>, bytes: &mut Bytes) {
     let RowChange { table, key, value } = state.sessions_row();
     let sessions = value.map(|value| (table, key, value.to_vec()));
     let mut rows: Vec<_> = rows.into_iter().map(|((table, key), value)| (table, key, value)).chain(sessions).collect();
@@ -79,7 +79,7 @@ fn check_row_loading(state: &State, rows: BTreeMap<(Table, Vec<u8>), Vec<u8>>, b
     }
 }
 
-fn apply_and_check_rejection(state: &mut State, index: u64, entry: &Entry) -> Vec<RowChange> {
+fn apply_and_check_rejection(state: &mut State, index: u64, entry: &LogEntry) -> Vec<RowChange> {
     let before = state.clone();
     let outcome = state.apply(index, TERM, entry);
     // A rejection of a client request is stored for retries.
@@ -106,8 +106,8 @@ pub fn manifest(bytes: &[u8]) {
                     .any(|spec| spec.unit(&id, Generation(1), Failover::Manual, Level::NEWEST).is_some())
             };
             assert!(manifest.instances().all(has_unit), "{json:?}");
-            let entry = Entry { command: offer(manifest), ..entry(Command::AcceptManifest { node: NodeId(1) }) };
-            assert_eq!(Entry::decode(&entry.encode()).expect("the value was just encoded"), entry);
+            let entry = LogEntry { command: offer(manifest), ..entry(Command::AcceptManifest { node: NodeId(1) }) };
+            assert_eq!(LogEntry::decode(&entry.encode()).expect("the value was just encoded"), entry);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The fuzzed server's storage: a WAL that never fails, and the last checkpoint.
 
-use blixard_core::driver::{Checkpoint, Membership, Position, hard_state_after_snapshot};
+use blixard_core::driver::{Checkpoint, LogPosition, Membership, hard_state_after_snapshot};
 use raft::eraftpb::{Entry, HardState};
 
 use crate::log_image::Image;
@@ -19,7 +19,7 @@ impl Disk {
     pub fn of(membership: Membership) -> Self {
         let terms = [(6, 3), (7, 4), (8, 4), (9, 5), (10, 5), (11, 5), (12, 5)];
         let entries = terms.map(|(index, term)| Entry { index, term, data: vec![1; 20], ..Entry::default() });
-        let base = Position { index: 5, term: 3 };
+        let base = LogPosition { index: 5, term: 3 };
         let hard_state = HardState { term: 5, vote: 0, commit: 7 };
         let log = Image { base, entries: entries.into(), hard_state };
         Self { log, checkpoint: Checkpoint { position: base, membership }, installed: false }

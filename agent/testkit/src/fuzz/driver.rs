@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use blixard_core::driver::{
-    Checkpoint, Membership, MembershipChange, Message, ReadyBatch, RefusedMessage, Role, Settings, announced_snapshot,
+    Checkpoint, DriverSettings, Membership, MembershipChange, Message, RaftRole, ReadyBatch, RefusedMessage,
+    announced_snapshot,
 };
 use blixard_model::types::RaftId;
 use raft::eraftpb::MessageType;
@@ -61,8 +62,8 @@ pub fn run(bytes: &[u8]) -> Counts {
     server.counts
 }
 
-fn settings(boots: u64) -> Settings {
-    Settings {
+fn settings(boots: u64) -> DriverSettings {
+    DriverSettings {
         election_ticks: 5,
         heartbeat_ticks: 1,
         // Small limits, so that a few entries reach all of them.
@@ -72,7 +73,7 @@ fn settings(boots: u64) -> Settings {
         max_committed_bytes: 200,
         cache_bytes: 300,
         max_cache_bytes: 900,
-        ..Settings::new(RaftId(OWN), boots)
+        ..DriverSettings::new(RaftId(OWN), boots)
     }
 }
 
@@ -135,7 +136,7 @@ impl Server {
             self.replica.driver.campaign_if_sole_voter();
             self.settle();
         }
-        let leads = self.replica.driver.soft_state().role == Role::Leader;
+        let leads = self.replica.driver.soft_state().role == RaftRole::Leader;
         assert_eq!(leads, role == 2 || role == 6, "{:?} as {role}", self.replica.driver.status());
     }
 

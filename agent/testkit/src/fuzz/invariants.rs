@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::driver::{
-    Committed, Driver, DriverStatus, Message, Recovered, RefusedMessage, Role, Settings, SoftState, announced_snapshot,
-    wire,
+    Committed, Driver, DriverSettings, DriverStatus, Message, RaftRole, Recovered, RefusedMessage, SoftState,
+    announced_snapshot, wire,
 };
 use blixard_model::types::RaftId;
 use raft::eraftpb::MessageType;
@@ -122,13 +122,13 @@ impl Invariants {
         {
             assert_eq!(before, now, "a second leader of term {}", status.term);
         }
-        let leads = status.soft.role == Role::Leader;
+        let leads = status.soft.role == RaftRole::Leader;
         assert_eq!(leads, status.soft.leader == Some(RaftId(OWN)), "{status:?}");
     }
 
     fn check_leader_has_majority(&mut self, status: &DriverStatus) {
-        let led = self.soft.is_some_and(|soft| soft.role == Role::Leader) && self.term == status.term;
-        if status.soft.role == Role::Leader && !led {
+        let led = self.soft.is_some_and(|soft| soft.role == RaftRole::Leader) && self.term == status.term;
+        if status.soft.role == RaftRole::Leader && !led {
             let voters = &status.membership.voters;
             let granted = self.granted.entry(status.term).or_default();
             granted.insert(RaftId(OWN));
@@ -192,7 +192,7 @@ impl Invariants {
         assert_eq!(message.from, OWN, "the message has the wrong sender: {message:?}");
         assert_ne!(message.to, OWN, "{message:?}");
         let message = wire::decode_message(&wire::encode_message(message)).expect("the value was just encoded");
-        let receiver = Settings::new(RaftId(message.to), 0);
+        let receiver = DriverSettings::new(RaftId(message.to), 0);
         let mut receiver = Driver::new(receiver, Recovered::uninitialised(RaftId(OWN))).expect("the storage is empty");
         let taken = match announced_snapshot(&message) {
             Some(_) => receiver.check_snapshot(&message),

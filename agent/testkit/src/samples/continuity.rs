@@ -1,8 +1,8 @@
 //! Sample log entries of feature level 8 that keep a copy in sync through maintenance.
 
-use blixard_model::command::{Command, Entry, InstancePhase, NewNode, NodeInfo, VmReport, VolumeDirectory};
+use blixard_model::command::{Command, InstancePhase, LogEntry, NewNode, NodeInfo, VmReport, VolumeDirectory};
 use blixard_model::manifest::Manifest;
-use blixard_model::migration::{Decision, Mobility, Report};
+use blixard_model::migration::{MigrationDecision, MigrationReport, Mobility};
 use blixard_model::replication::{CONTINUITY_SINCE, CopyReport, StandbyDecision};
 use blixard_model::types::{Attempt, Generation, Hash, Hypervisor, InstanceId, NodeId, Resources};
 
@@ -64,7 +64,7 @@ fn preparation() -> Vec<Command> {
 
 /// Returns a log that `apply` accepts. `db-0` reopens its copy and migrates to its standby. At the end, the third host is
 /// replacing its former primary as the standby.
-pub fn continuity_samples() -> Vec<Entry> {
+pub fn continuity_samples() -> Vec<LogEntry> {
     let mut log: Vec<_> = samples().into_iter().take(2).chain(preparation().into_iter().map(entry)).collect();
     // Returns the attempt that the last of the commands begins.
     let mut append = |commands: &[Command]| {
@@ -81,15 +81,15 @@ pub fn continuity_samples() -> Vec<Entry> {
         Command::Migrate { instance: db(), to: SECOND, bandwidth_mib: None },
         Command::DecideMigration {
             instance: db(),
-            decision: Decision::Start { generation: Generation(1), to: SECOND },
+            decision: MigrationDecision::Start { generation: Generation(1), to: SECOND },
         },
     ]);
     append(&[
-        on_migration(FIRST, migration, Report::Checked(booted)),
-        on_migration(SECOND, migration, Report::Ready),
-        on_migration(SECOND, migration, Report::ReceivedMirrored),
+        on_migration(FIRST, migration, MigrationReport::Checked(booted)),
+        on_migration(SECOND, migration, MigrationReport::Ready),
+        on_migration(SECOND, migration, MigrationReport::ReceivedMirrored),
         on_copy(SECOND, copy, CopyReport::Installed),
-        on_migration(SECOND, migration, Report::Activated { pause_ms: Some(40) }),
+        on_migration(SECOND, migration, MigrationReport::Activated { pause_ms: Some(40) }),
         assign(THIRD),
     ]);
     log

@@ -2,9 +2,9 @@
 
 use std::num::NonZeroU32;
 
-use blixard_model::command::{Command, Entry, InstancePhase, NewNode, NodeInfo, VmReport};
+use blixard_model::command::{Command, InstancePhase, LogEntry, NewNode, NodeInfo, VmReport};
 use blixard_model::manifest::{LiveMode, Manifest};
-use blixard_model::migration::{Decision, Failure, HostCpu, Mobility, Report, SINCE};
+use blixard_model::migration::{HostCpu, MigrationDecision, MigrationFailure, MigrationReport, Mobility, SINCE};
 use blixard_model::types::{Attempt, Generation, Hash, Hypervisor, InstanceId, NodeId, Resources};
 
 use super::{entry, joiner, offer, samples};
@@ -58,7 +58,7 @@ fn preparation() -> Vec<Command> {
 
 /// Returns a log that `apply` accepts, with each command about migrations. At its end, `web-0` has migrated, and a
 /// migration of `web-1` is copying after one that has failed.
-pub fn migration_samples() -> Vec<Entry> {
+pub fn migration_samples() -> Vec<LogEntry> {
     let mut log: Vec<_> = samples().into_iter().take(2).chain(preparation().into_iter().map(entry)).collect();
     // Returns the attempt that the last of the commands begins.
     let mut append = |commands: &[Command]| {
@@ -67,31 +67,37 @@ pub fn migration_samples() -> Vec<Entry> {
     };
     let request = |replica| Command::Migrate { instance: web(replica), to: SECOND, bandwidth_mib: NonZeroU32::new(50) };
     let decide = |replica, decision| Command::DecideMigration { instance: web(replica), decision };
-    let start = |replica| decide(replica, Decision::Start { generation: Generation(1), to: SECOND });
+    let start = |replica| decide(replica, MigrationDecision::Start { generation: Generation(1), to: SECOND });
     let report =
         |node, replica, attempt, report| Command::ReportMigration { node, instance: web(replica), attempt, report };
-    let booted = || Report::Checked("/nix/store/bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb-web".parse().expect("a store path"));
+    let booted =
+        || MigrationReport::Checked("/nix/store/bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb-web".parse().expect("a store path"));
     let attempt = append(&[request(0), start(0)]);
     let attempt = append(&[
         report(FIRST, 0, attempt, booted()),
-        report(SECOND, 0, attempt, Report::Ready),
-        report(SECOND, 0, attempt, Report::Received),
-        report(SECOND, 0, attempt, Report::Activated { pause_ms: Some(40) }),
+        report(SECOND, 0, attempt, MigrationReport::Ready),
+        report(SECOND, 0, attempt, MigrationReport::Received),
+        report(SECOND, 0, attempt, MigrationReport::Activated { pause_ms: Some(40) }),
         start(1),
     ]);
     let attempt = append(&[
         report(FIRST, 1, attempt, booted()),
-        report(SECOND, 1, attempt, Report::Ready),
-        report(SECOND, 1, attempt, Report::Failed(Failure::Error("the connection was lost".to_owned()))),
-        report(FIRST, 1, attempt, Report::Released),
+        report(SECOND, 1, attempt, MigrationReport::Ready),
+        report(
+            SECOND,
+            1,
+            attempt,
+            MigrationReport::Failed(MigrationFailure::Error("the connection was lost".to_owned())),
+        ),
+        report(FIRST, 1, attempt, MigrationReport::Released),
         request(1),
-        decide(1, Decision::Abort(Failure::TargetUnavailable)),
+        decide(1, MigrationDecision::Abort(MigrationFailure::TargetUnavailable)),
         request(1),
         start(1),
     ]);
     append(&[
         report(FIRST, 1, attempt, booted()),
-        report(SECOND, 1, attempt, Report::Ready),
+        report(SECOND, 1, attempt, MigrationReport::Ready),
         Command::DrainLive { node: Some(FIRST), mode: LiveMode::Always },
         Command::BeginReboots { nodes: [SECOND].into() },
         Command::DrainLive { node: None, mode: LiveMode::Never },

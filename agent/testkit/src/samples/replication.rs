@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU32;
 
-use blixard_model::command::{Command, Entry, NewNode, NodeInfo, VolumeDirectory};
+use blixard_model::command::{Command, LogEntry, NewNode, NodeInfo, VolumeDirectory};
 use blixard_model::manifest::Manifest;
 use blixard_model::replication::{CopyReport, SINCE, StandbyDecision};
 use blixard_model::types::{
@@ -45,7 +45,7 @@ fn preparation() -> Vec<Command> {
 }
 
 /// Returns a log that `apply` accepts, with each command about copies. It ends with a promotion that is not installed.
-pub fn replication_samples() -> Vec<Entry> {
+pub fn replication_samples() -> Vec<LogEntry> {
     let mut log: Vec<_> = samples().into_iter().take(2).chain(preparation().into_iter().map(entry)).collect();
     // Returns the attempt that the last of the commands begins.
     let mut append = |commands: &[Command]| {

@@ -1,6 +1,6 @@
 //! Sample log entries of feature level 7 with placement rules and scheduling policies.
 
-use blixard_model::command::{Command, Entry, NewNode, NodeInfo, RULES_SINCE, RelocationReason, SchedulingDecision};
+use blixard_model::command::{Command, LogEntry, NewNode, NodeInfo, RULES_SINCE, RelocationReason, SchedulingDecision};
 use blixard_model::manifest::Manifest;
 use blixard_model::types::{Generation, Hash, Hypervisor, InstanceId, NodeId, Resources};
 
@@ -18,7 +18,7 @@ const MANIFEST: &str = r#"{ "version": 1,
         "preferredLabels": { "disk": "ssd" }, "failback": true, "spread": "rack", "after": ["db"], "afterTimeoutSeconds": 60 } } } }"#;
 
 /// Returns a log that `apply` accepts, with each kind of [`SchedulingDecision`].
-pub fn scheduling_samples() -> Vec<Entry> {
+pub fn scheduling_samples() -> Vec<LogEntry> {
     let first = NodeId(1);
     let second = NodeId(2);
     let generation = Generation(1);

@@ -3,8 +3,8 @@
 //! Tests build this crate without optimisation, so the functions that run for every event are `#[inline]`.
 
 use blixard_core::driver::{
-    Checkpoint, Committed, Content, Driver, Durable, Install, MembershipChange, Message, Position, ReadyBatch,
-    Recovered, Settings, Write,
+    Checkpoint, Committed, Driver, DriverSettings, Durable, EntryContent, Install, LogPosition, MembershipChange,
+    Message, ReadyBatch, Recovered, WalWrite,
 };
 
 use crate::log_image::Image;
@@ -12,9 +12,9 @@ use crate::log_image::Image;
 /// A driver, and the work that it has handed out.
 pub struct Replica {
     pub driver: Driver,
-    pub applied: Position,
+    pub applied: LogPosition,
     /// The writes that have not been passed to the WAL yet.
-    pub writes: Vec<Write>,
+    pub writes: Vec<WalWrite>,
     /// The snapshot that must be installed before the next batch.
     pub installing: Option<Install>,
     /// The checkpoint that is on its way to the store.
@@ -32,7 +32,7 @@ pub enum Stage {
 
 impl Replica {
     /// Starts from a WAL and the store's checkpoint.
-    pub fn start(settings: Settings, log: &Image, checkpoint: Checkpoint) -> Self {
+    pub fn start(settings: DriverSettings, log: &Image, checkpoint: Checkpoint) -> Self {
         let applied = checkpoint.position;
         let driver = Driver::new(settings, recovered(log, checkpoint)).expect("its own log and store fit each other");
         Self { driver, applied, writes: Vec::new(), installing: None, checkpointing: None }
@@ -57,8 +57,8 @@ impl Replica {
         assert_eq!(index, self.applied.index + 1, "an entry was skipped or came twice");
         let change = match entry.content {
             // All servers refuse the same changes.
-            Content::Membership { change, .. } => self.driver.apply_membership(index, change).ok().map(|_| change),
-            Content::Command(_) | Content::Empty => None,
+            EntryContent::Membership { change, .. } => self.driver.apply_membership(index, change).ok().map(|_| change),
+            EntryContent::Command(_) | EntryContent::Empty => None,
         };
         self.applied = entry.position;
         self.driver.applied(index);
@@ -73,7 +73,7 @@ impl Replica {
     /// Performs the queued writes at once, and returns the messages that have waited for them.
     #[inline]
     pub fn persist(&mut self, log: &mut Image) -> Vec<Message> {
-        let Ok(durable) = Write::write_all(std::mem::take(&mut self.writes), log);
+        let Ok(durable) = WalWrite::write_all(std::mem::take(&mut self.writes), log);
         durable.map_or_default(|durable| self.persisted(durable))
     }
 

@@ -5,7 +5,7 @@ use std::process::{Child, Stdio};
 use blixard_host::relay::{OrdersFile, ReplicationStatus};
 use blixard_host::run_dir::{self, RunDir};
 use blixard_model::command::VolumeDirectory;
-use blixard_model::replication::{CopyReport, CopyState, Order, PrimaryOrder};
+use blixard_model::replication::{CopyReport, CopyState, PrimaryOrder, ReplicationOrder};
 use blixard_model::types::{Attempt, InstanceId};
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
@@ -102,7 +102,7 @@ impl Cluster {
     }
 
     /// Waits for an order that `select` accepts.
-    pub async fn order<T>(&self, host: usize, select: impl Fn(Option<Order>) -> Option<T>) -> T {
+    pub async fn order<T>(&self, host: usize, select: impl Fn(Option<ReplicationOrder>) -> Option<T>) -> T {
         wait_for("an order", async || {
             let file = run_dir::read::<OrdersFile>(&self.run_dir(host).relay_orders()).unwrap();
             let order = file.and_then(|mut file| file.orders.remove(&db()));
@@ -113,7 +113,7 @@ impl Cluster {
 
     pub async fn primary_order(&self, host: usize, copy: CopyState) -> PrimaryOrder {
         self.order(host, |order| match order {
-            Some(Order::Primary(order)) if order.copy == copy => Some(order),
+            Some(ReplicationOrder::Primary(order)) if order.copy == copy => Some(order),
             _ => None,
         })
         .await
@@ -135,14 +135,14 @@ impl Cluster {
     /// Seals the copy on `host` once the instance has stopped, and returns when the host is to install it.
     pub async fn seal(&self, host: usize) -> Attempt {
         let sealed = self.order(host, |order| match order {
-            Some(Order::Standby(order)) if order.is_stopped && order.copy != CopyState::OutOfSync => {
+            Some(ReplicationOrder::Standby(order)) if order.is_stopped && order.copy != CopyState::OutOfSync => {
                 Some(order.attempt)
             }
             _ => None,
         });
         let sealed = sealed.await;
         self.report(host, sealed, CopyReport::Sealed);
-        self.order(host, |order| matches!(order?, Order::Install { .. }).then_some(sealed)).await
+        self.order(host, |order| matches!(order?, ReplicationOrder::Install { .. }).then_some(sealed)).await
     }
 
     pub async fn take_over(&self, host: usize) {

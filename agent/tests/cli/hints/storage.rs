@@ -7,7 +7,7 @@ use blixard_host::relay::ReplicationStatus;
 use blixard_host::run_dir;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::note::Note;
-use blixard_host::volumes::set_aside::{Reason, SetAside};
+use blixard_host::volumes::set_aside::{SetAside, SetAsideReason};
 use blixard_model::replication::CopyState;
 use blixard_model::types::Timestamp;
 
@@ -73,7 +73,7 @@ async fn the_other_version_of_a_volume_is_discarded() {
     const COPY: &str = "web-0.given-up-1";
     let fixture = Fixture::running_web("").await;
     let volumes = VolumeDir::new(&fixture.host.dir.path().join("data"));
-    let set_aside = Some(SetAside { reason: Reason::CopiesDiffered, at: Timestamp(1), is_unclean: false });
+    let set_aside = Some(SetAside { reason: SetAsideReason::CopiesDiffered, at: Timestamp(1), is_unclean: false });
     std::fs::create_dir_all(volumes.path(COPY)).unwrap();
     volumes.lock_notes().unwrap().write(COPY, &Note { set_aside, ..<_>::default() }).unwrap();
     let job = async { finish(spawn_job(&fixture.host).await).await };

@@ -5,18 +5,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use blixard_daemon::config::Backups;
-use blixard_host::backup::catalog::{Catalog, Entry};
+use blixard_host::backup::catalog::{Catalog, CatalogEntry};
 use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::{OperationError, REPAIR_HINT};
 use blixard_host::backup::operation::{Made, Operation};
-use blixard_host::backup::targets::Store;
+use blixard_host::backup::targets::BackupStore;
 use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::backup::targets::restic::Repository;
-use blixard_host::backup::targets::restic::client::Client;
-use blixard_host::backup::verify::{Selection, Verdict};
+use blixard_host::backup::targets::restic::client::ResticClient;
+use blixard_host::backup::verify::{BackupSelection, BackupVerdict};
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::mounts::MountCheck;
-use blixard_host::volumes::progress::Step;
+use blixard_host::volumes::progress::VolumeStep;
 use blixard_model::types::Timestamp;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
@@ -25,22 +25,22 @@ use blixard_sys::{ErrorText, wall_clock};
 
 use super::repository::RepositoryJob;
 use super::waiting::{LOCK_TIMEOUT, when_unobstructed};
-use super::{BRIEF_WAIT, Job, JobError, Outcome};
+use super::{BRIEF_WAIT, JobError, JobOutcome, VolumeJobRun};
 use crate::LocalOptions;
 
 /// A store, and the operation that works on it.
-pub struct Target<'a> {
-    pub store: Box<dyn Store + 'a>,
+pub struct OpenTarget<'a> {
+    pub store: Box<dyn BackupStore + 'a>,
     pub operation: Operation<'a>,
 }
 
-impl Job {
+impl VolumeJobRun {
     /// Returns the backups of the requested instance, which is not the job's instance with `--as`.
-    pub(super) fn target(&self) -> Result<Target<'_>, JobError> {
+    pub(super) fn target(&self) -> Result<OpenTarget<'_>, JobError> {
         let backups = &self.config.backups;
         let kind = TargetKind::from_name(&self.spec.target);
         let overview = self.cluster.overview()?;
-        let store: Box<dyn Store> = match (&self.local.directory, kind, &backups.directory, &backups.restic) {
+        let store: Box<dyn BackupStore> = match (&self.local.directory, kind, &backups.directory, &backups.restic) {
             // The host remembers damage by the target's path, so each target must have only one.
             (_, Some(TargetKind::Directory), Some(path), _) if backups.incremental => {
                 Box::new(DirectoryStore::incremental(path, &self.source))
@@ -51,7 +51,7 @@ impl Job {
                 Box::new(DirectoryStore::backups(&path, &self.source))
             }
             (None, Some(TargetKind::Restic), _, Some(settings)) => Box::new(Repository::new(
-                Client { settings, node: self.config.name(), cluster: overview.id },
+                ResticClient { settings, node: self.config.name(), cluster: overview.id },
                 &self.source,
             )),
             _ => return Err(JobError::Unsupported),
@@ -65,11 +65,11 @@ impl Job {
             overview.reports_damage_of(&self.source, &location)
         };
         let operation = Operation { cluster: Some(overview.id), target: kind, is_target_damaged, ..self.operation() };
-        Ok(Target { store, operation })
+        Ok(OpenTarget { store, operation })
     }
 
     /// Returns a warning if a store's file system is not mounted. A restore must remain possible even then.
-    pub(super) fn mount_warning(&self, store: &dyn Store) -> Option<String> {
+    pub(super) fn mount_warning(&self, store: &dyn BackupStore) -> Option<String> {
         let error = self
             .volumes
             .check_mounts(store.local_path()?, self.config.backups.mount_point.as_deref(), MountCheck::All)
@@ -78,22 +78,22 @@ impl Job {
     }
 
     /// Locks the volumes only while it reads them.
-    pub(super) fn attempt_backup(&self) -> Result<(Target<'_>, Made), JobError> {
+    pub(super) fn attempt_backup(&self) -> Result<(OpenTarget<'_>, Made), JobError> {
         let mut target = self.target()?;
         let catalog = self.open(&mut target)?;
         // Nobody would repeat an unattended job, so it waits its turn.
         let _lock = self.lock_volumes(if target.operation.target.is_some() { Duration::MAX } else { BRIEF_WAIT })?;
-        self.progress.begin(Step::Preparing, 0);
+        self.progress.begin(VolumeStep::Preparing, 0);
         target.operation.now = Timestamp(wall_clock::now());
         let made = target.operation.back_up(&mut *target.store, &catalog)?;
         Ok((target, made))
     }
 
-    pub(super) fn back_up(&self) -> Result<Outcome, JobError> {
+    pub(super) fn back_up(&self) -> Result<JobOutcome, JobError> {
         if self.operation().excludes_everything() {
             self.operation().skip_backup()?;
             let message = format!("{}: all volumes are excluded from backups", self.instance);
-            return Ok(Outcome { message, ..Outcome::default() });
+            return Ok(JobOutcome { message, ..JobOutcome::default() });
         }
         let (mut target, Made { entry, mut warnings }) = self.back_up_with_retries()?;
         let mut location = target.store.location_of(&entry.name);
@@ -115,12 +115,12 @@ impl Job {
             images => format!(", without {}", images.join(", ")),
         };
         let message = format!("{} was backed up to {location}{without}", self.instance);
-        Ok(Outcome { message, warnings, backups: self.describe(&target, vec![(entry, None)]) })
+        Ok(JobOutcome { message, warnings, backups: self.describe(&target, vec![(entry, None)]) })
     }
 
     /// Gets a target ready for a backup, and returns its catalog. Has a missing repository created, if that is
     /// configured.
-    fn open(&self, target: &mut Target<'_>) -> Result<Catalog, JobError> {
+    fn open(&self, target: &mut OpenTarget<'_>) -> Result<Catalog, JobError> {
         let backups = &self.config.backups;
         let configured = target.operation.target;
         let options = self.backup_options(configured);
@@ -165,7 +165,7 @@ impl Job {
     }
 
     /// Applies retention without waiting. If the target is busy, leaves that to a job of its own. Returns any warning.
-    fn try_retention(&self, target: &mut Target<'_>) -> Option<String> {
+    fn try_retention(&self, target: &mut OpenTarget<'_>) -> Option<String> {
         let error = self.keep().and_then(|keep| target.operation.apply_retention(&mut *target.store, keep).err());
 
         // Only restic gets such a job. A directory would stay locked during the wait, and is busy only while a restore
@@ -185,7 +185,7 @@ impl Job {
     }
 
     /// Applies the retention that a backup had to leave.
-    pub(super) fn forget(&self) -> Result<Outcome, JobError> {
+    pub(super) fn forget(&self) -> Result<JobOutcome, JobError> {
         let keep = self.keep().ok_or(JobError::Unsupported)?;
         let mut target = self.target()?;
         let attempt = || target.operation.apply_retention(&mut *target.store, keep);
@@ -193,16 +193,16 @@ impl Job {
         if !matches!(removed, Err(OperationError::Cancelled(_))) {
             target.operation.record_retention(removed.as_ref().err())?;
         }
-        Ok(Outcome {
+        Ok(JobOutcome {
             message: format!("{}: removed {}", self.instance, count(removed?, "backup")),
-            ..Outcome::default()
+            ..JobOutcome::default()
         })
     }
 
-    pub(super) fn verify(&self) -> Result<Outcome, JobError> {
+    pub(super) fn verify(&self) -> Result<JobOutcome, JobError> {
         let target = self.target()?;
-        let unnamed = if self.spec.latest_only { Selection::Latest } else { Selection::All };
-        let verdicts = target.operation.verify(&*target.store, self.name().map_or(unnamed, Selection::Named))?;
+        let unnamed = if self.spec.latest_only { BackupSelection::Latest } else { BackupSelection::All };
+        let verdicts = target.operation.verify(&*target.store, self.name().map_or(unnamed, BackupSelection::Named))?;
         let old = verdicts
             .iter()
             .filter(|(entry, _)| entry.readable().is_ok_and(|backup| backup.metadata.sequence == 0))
@@ -212,7 +212,7 @@ impl Job {
         let mut warnings = Vec::from_iter(self.mount_warning(&*target.store));
         warnings.extend((old > 0).then_some(unchecked));
         warnings.extend(verdicts.iter().filter_map(|(entry, _)| partial_warning(entry)));
-        let damage = |(entry, damage): &Verdict| Some(format!("{} ({})", entry.name, damage.as_ref()?));
+        let damage = |(entry, damage): &BackupVerdict| Some(format!("{} ({})", entry.name, damage.as_ref()?));
         let damaged: Vec<_> = verdicts.iter().filter_map(damage).collect();
         let message = match count(verdicts.len(), "backup") {
             all if damaged.is_empty() => format!("{}: verified {all}", self.instance),
@@ -221,12 +221,12 @@ impl Job {
         if !damaged.is_empty() && target.store.deduplicates() {
             self.recorder.update(|record| REPAIR_HINT.clone_into(&mut record.job.hint))?;
         }
-        Ok(Outcome { message, warnings, backups: self.describe(&target, verdicts) })
+        Ok(JobOutcome { message, warnings, backups: self.describe(&target, verdicts) })
     }
 }
 
 /// Returns a warning if a backup lacks a volume.
-pub(super) fn partial_warning(entry: &Entry) -> Option<String> {
+pub(super) fn partial_warning(entry: &CatalogEntry) -> Option<String> {
     Some(format!("{} lacks {}", entry.name, entry.partial()?.describe_lacking()))
 }
 

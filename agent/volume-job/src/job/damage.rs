@@ -9,14 +9,14 @@ use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 use blixard_sys::ErrorText;
 
-use super::{Job, JobError, Outcome};
+use super::{JobError, JobOutcome, VolumeJobRun};
 
-impl Job {
+impl VolumeJobRun {
     /// Runs `work`, and announces the damage that it finds in a configured target, also if it then fails.
     pub(super) fn announcing_damage(
         &self,
-        work: impl FnOnce() -> Result<Outcome, JobError>,
-    ) -> Result<Outcome, JobError> {
+        work: impl FnOnce() -> Result<JobOutcome, JobError>,
+    ) -> Result<JobOutcome, JobError> {
         let known = self.damaged_backups();
         let outcome = work();
         let found: Vec<_> = self.damaged_backups().difference(&known).cloned().collect();

@@ -7,7 +7,7 @@ use blixard_daemon::config::Config;
 use blixard_host::backup::catalog::BackupMetadata;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl as _, RunState};
-use blixard_host::backup::verify::Verdict;
+use blixard_host::backup::verify::BackupVerdict;
 use blixard_host::run_dir::{self, InstalledVm};
 use blixard_host::runner::Runner;
 use blixard_host::shared_storage::SharedStorage;
@@ -16,8 +16,8 @@ use blixard_model::types::StorePath;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 
-use super::backups::{Target, partial_warning};
-use super::{BRIEF_WAIT, Job, JobError, Outcome};
+use super::backups::{OpenTarget, partial_warning};
+use super::{BRIEF_WAIT, JobError, JobOutcome, VolumeJobRun};
 
 /// Returns whether an operation needs exclusive use of the volumes, and may leave something behind if it is killed.
 pub fn needs_lock(operation: VolumeOperation) -> bool {
@@ -35,8 +35,8 @@ pub fn is_configured(config: &Config, directory: &Path) -> bool {
     config.backups.directory.as_deref().is_some_and(|configured| configured == directory || is_same(configured))
 }
 
-impl Job {
-    pub(super) fn perform(&self) -> Result<Outcome, JobError> {
+impl VolumeJobRun {
+    pub(super) fn perform(&self) -> Result<JobOutcome, JobError> {
         let kind = self.spec.operation().ok_or(JobError::Unsupported)?;
         if matches!(kind, VolumeOperation::Backup | VolumeOperation::Snapshot)
             && let Ok(Some(installed)) = run_dir::read::<InstalledVm>(&self.run_dir.vm(&self.instance))
@@ -85,7 +85,7 @@ impl Job {
     }
 
     /// Replaces the error of a job that has found no volumes because they have moved.
-    fn explain_by_move(&self, error: JobError) -> Result<Outcome, JobError> {
+    fn explain_by_move(&self, error: JobError) -> Result<JobOutcome, JobError> {
         if matches!(error, JobError::Operation(OperationError::NoVolumes(_)))
             && let Err(moved @ JobError::Moved { .. }) = self.ensure_not_moved()
         {
@@ -110,7 +110,7 @@ impl Job {
         Ok(self.cluster.volumes(&self.instance)?.iter().find_map(|volumes| volumes.rollback_runner.parse().ok()))
     }
 
-    fn list(&self, target: &Target<'_>) -> Result<Outcome, JobError> {
+    fn list(&self, target: &OpenTarget<'_>) -> Result<JobOutcome, JobError> {
         let verdicts = target.operation.list(&*target.store)?;
         let mut warnings = Vec::from_iter(self.mount_warning(&*target.store));
         warnings.extend(verdicts.iter().filter_map(|(entry, _)| partial_warning(entry)));
@@ -122,7 +122,7 @@ impl Job {
                 self.config.name()
             ));
         }
-        Ok(Outcome {
+        Ok(JobOutcome {
             message: self.describe_unlisted_boot_test(target, &backups).unwrap_or_default(),
             warnings,
             backups,
@@ -130,8 +130,8 @@ impl Job {
     }
 
     /// Returns the backups of `verdicts` as the API reports them.
-    pub(super) fn describe(&self, target: &Target<'_>, verdicts: Vec<Verdict>) -> Vec<proto::VolumeBackup> {
-        let Target { store, operation } = target;
+    pub(super) fn describe(&self, target: &OpenTarget<'_>, verdicts: Vec<BackupVerdict>) -> Vec<proto::VolumeBackup> {
+        let OpenTarget { store, operation } = target;
         let history = self.volumes.read_note(&self.source.to_string()).unwrap_or_default().backups;
         let last_test = operation.target.and_then(|kind| history.boot_tests.get(&kind));
 

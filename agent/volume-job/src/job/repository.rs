@@ -4,28 +4,28 @@
 
 use blixard_daemon::config::Config;
 use blixard_host::backup::error::OperationError;
-use blixard_host::backup::targets::restic::client::Client;
+use blixard_host::backup::targets::restic::client::ResticClient;
 use blixard_host::backup::targets::restic::error::ResticError;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::TargetKind;
-use blixard_host::volumes::progress::{Progress, Step};
+use blixard_host::volumes::progress::{VolumeProgress, VolumeStep};
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 
 use super::waiting::{LOCK_TIMEOUT, when_unobstructed};
-use super::{JobError, Outcome};
-use crate::cluster::Cluster;
+use super::{JobError, JobOutcome};
+use crate::cluster::BlockingClient;
 
 pub struct RepositoryJob<'a> {
     pub config: &'a Config,
-    pub cluster: &'a Cluster,
-    pub progress: &'a Progress,
+    pub cluster: &'a BlockingClient,
+    pub progress: &'a VolumeProgress,
 }
 
 impl RepositoryJob<'_> {
-    pub fn perform(&self, spec: &proto::VolumeJobSpec) -> Result<Outcome, JobError> {
+    pub fn perform(&self, spec: &proto::VolumeJobSpec) -> Result<JobOutcome, JobError> {
         let settings = self.config.backups.restic.as_ref().ok_or(JobError::Unsupported)?;
-        let client = Client { settings, node: self.config.name(), cluster: self.cluster.overview()?.id };
+        let client = ResticClient { settings, node: self.config.name(), cluster: self.cluster.overview()?.id };
         let volumes = VolumeDir::new(&self.config.node.data_dir);
 
         let message = match spec.operation() {
@@ -39,17 +39,22 @@ impl RepositoryJob<'_> {
             }
             _ => self.prune(spec, &client, &volumes)?,
         };
-        Ok(Outcome { message, ..Outcome::default() })
+        Ok(JobOutcome { message, ..JobOutcome::default() })
     }
 
     /// Prunes the repository, or delegates that to an earlier host. Returns the job's message.
-    fn prune(&self, spec: &proto::VolumeJobSpec, client: &Client<'_>, volumes: &VolumeDir) -> Result<String, JobError> {
+    fn prune(
+        &self,
+        spec: &proto::VolumeJobSpec,
+        client: &ResticClient<'_>,
+        volumes: &VolumeDir,
+    ) -> Result<String, JobError> {
         if let Some(job) = self.delegate_prune(spec)? {
             return Ok(format!("{} prunes the repository, in job {}", job.host, job.id));
         }
 
         let pruned = when_unobstructed(LOCK_TIMEOUT, self.progress, || {
-            self.progress.begin(Step::Pruning, 0);
+            self.progress.begin(VolumeStep::Pruning, 0);
             client.prune(self.progress)
         });
         if matches!(pruned, Err(OperationError::Restic(ResticError::Damaged { .. }))) {
@@ -70,7 +75,7 @@ impl RepositoryJob<'_> {
         let hosts = if is_local { Vec::new() } else { self.cluster.overview()?.reachable_hosts() };
         for host in hosts.into_iter().take_while(|host| *host < own).chain([own.clone()]) {
             let Some(job) = self.start_on(&host, VolumeOperation::Initialize)? else { continue };
-            self.progress.begin(Step::Waiting, 0);
+            self.progress.begin(VolumeStep::Waiting, 0);
             self.progress.set_detail(format!("the creation of the repository by {}", job.host));
             let job = self.cluster.wait_for_job(job, self.progress)?;
             if exists() {

@@ -2,14 +2,14 @@
 
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::GuestControl as _;
-use blixard_host::backup::restore::Role;
+use blixard_host::backup::restore::RestoreRole;
 use blixard_host::import::seed::{self, SeedError, Seeder};
 use blixard_host::runner::Runner;
 use blixard_host::runner::declared_volumes::{DeclaredVolume, find};
 use blixard_host::shell::word;
-use blixard_host::volumes::progress::Step;
+use blixard_host::volumes::progress::VolumeStep;
 
-use super::{Job, JobError, Outcome};
+use super::{JobError, JobOutcome, VolumeJobRun};
 
 /// A volume that has a source, and the runner that declares it.
 struct Reseed {
@@ -19,17 +19,17 @@ struct Reseed {
     source: String,
 }
 
-impl Job {
+impl VolumeJobRun {
     /// Returns the source that [`Self::reseed`] would use as the message, after the same checks.
-    pub(super) fn plan_reseed(&self) -> Result<Outcome, JobError> {
-        Ok(Outcome { message: self.find_seed()?.source, ..Outcome::default() })
+    pub(super) fn plan_reseed(&self) -> Result<JobOutcome, JobError> {
+        Ok(JobOutcome { message: self.find_seed()?.source, ..JobOutcome::default() })
     }
 
-    pub(super) fn reseed(&self) -> Result<Outcome, JobError> {
+    pub(super) fn reseed(&self) -> Result<JobOutcome, JobError> {
         let Reseed { runner, volume, source } = self.find_seed()?;
         let owner = self.account()?;
         let directory = self.volumes.path(&self.instance.to_string());
-        self.progress.begin(Step::Copying, 0);
+        self.progress.begin(VolumeStep::Copying, 0);
         let seeder = Seeder { runner: &runner, directory: &directory, owner: &owner, progress: &self.progress };
         let file = seeder.create(&volume).map_err(|error| match error {
             SeedError::Cancelled(cancelled) => OperationError::from(cancelled).into(),
@@ -40,12 +40,12 @@ impl Job {
         if self.find_seed()?.volume != volume {
             return Err(OperationError::Changed.into());
         }
-        self.put_in_place(staged, Role::Own, &source)
+        self.put_in_place(staged, RestoreRole::Own, &source)
     }
 
     fn find_seed(&self) -> Result<Reseed, JobError> {
         let name = self.instance.to_string();
-        if self.role()? != Role::Own || !self.volumes.path(&name).exists() {
+        if self.role()? != RestoreRole::Own || !self.volumes.path(&name).exists() {
             return Err(OperationError::NoVolumes(self.volumes.path(&name)).into());
         }
         let no_source = || JobError::NoSource { image: word(&self.spec.name) };

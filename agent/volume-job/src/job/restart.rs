@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use blixard_host::backup::restore::StagedRestore;
 use blixard_host::run_dir;
-use blixard_host::volumes::progress::Step;
+use blixard_host::volumes::progress::VolumeStep;
 use blixard_model::types::{InstanceId, StorePath, VmName};
 use blixard_proto::api as proto;
 use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 
-use super::{Job, JobError, Outcome, POLL_INTERVAL};
+use super::{JobError, JobOutcome, POLL_INTERVAL, VolumeJobRun};
 
 /// Timeout for the restart to reach the instance. A guest may take an hour to stop, and replicas restart in turn.
 const RESTART_TIMEOUT: Duration = Duration::from_hours(4);
@@ -48,7 +48,7 @@ impl LastProgress {
     }
 }
 
-impl Job {
+impl VolumeJobRun {
     /// Has the agent put the staged volumes in place at a restart, or at a rollback to `runner`, and waits for that.
     pub(super) fn replace_at_restart(
         &self,
@@ -73,7 +73,7 @@ impl Job {
             self.wait_for_peers()?;
         }
         // From here on, a cleanup completes the job instead of undoing it.
-        self.progress.begin(Step::Restarting, 0);
+        self.progress.begin(VolumeStep::Restarting, 0);
         self.recorder.publish_progress()?;
         self.request_restart(runner)?;
         self.wait_for_replacement(runner.is_none())
@@ -159,14 +159,14 @@ impl Job {
         };
 
         // If the VM is stopped after this job's restart, someone else has stopped it, so it is not started again.
-        if shown.state() == Some(InstanceState::Stopped) && self.progress.report().step != Step::Restarting {
+        if shown.state() == Some(InstanceState::Stopped) && self.progress.report().step != VolumeStep::Restarting {
             self.cluster.start(instance).map_err(refused)?;
         }
         if at == StartAt::ThisHost {
             self.cluster.move_to(instance, self.config.name()).map_err(refused)?;
         }
 
-        self.progress.begin(Step::Starting, 0);
+        self.progress.begin(VolumeStep::Starting, 0);
         self.recorder.publish_progress()?;
         let began = Instant::now();
         loop {
@@ -184,7 +184,7 @@ impl Job {
     }
 
     /// Completes a job that was killed while it waited for the restart.
-    pub(super) fn resume_restart(&self) -> Result<Outcome, JobError> {
+    pub(super) fn resume_restart(&self) -> Result<JobOutcome, JobError> {
         let marker = run_dir::read::<Option<StorePath>>(&self.run_dir.volume_replacement(&self.instance));
         let Some(runner) = marker.map_err(JobError::Record)? else {
             self.discard_replacement()?;
@@ -198,7 +198,7 @@ impl Job {
         self.discard_replacement().and(replaced)?;
         self.release_restored_copy()?;
         let message = format!("the volumes of {} were replaced; the previous ones were set aside", self.instance);
-        Ok(Outcome { message, warnings: self.start(StartAt::ItsHost)?.into_iter().collect(), backups: Vec::new() })
+        Ok(JobOutcome { message, warnings: self.start(StartAt::ItsHost)?.into_iter().collect(), backups: Vec::new() })
     }
 }
 

@@ -7,33 +7,33 @@ use blixard_host::backup::catalog::{Backup, Catalog};
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl as _, RunState};
 use blixard_host::backup::operation::Operation;
-use blixard_host::backup::restore::{Role, StagedRestore};
+use blixard_host::backup::restore::{RestoreRole, StagedRestore};
 use blixard_host::backup::snapshots::snapshot_for;
 use blixard_host::import::ImportError;
 use blixard_host::runner::Runner;
-use blixard_host::volumes::progress::Step;
+use blixard_host::volumes::progress::VolumeStep;
 use blixard_model::types::{InstanceId, StorePath};
 use blixard_proto::api as proto;
 use blixard_proto::state::{
     InstanceState, JobState, Label as _, LeaseState, RolloutPhase, VolumeOperation, VolumeState, copy_date,
 };
 
-use super::backups::{Target, partial_warning};
+use super::backups::{OpenTarget, partial_warning};
 use super::restart::StartAt;
-use super::{Job, JobError, Outcome};
+use super::{JobError, JobOutcome, VolumeJobRun};
 
 /// Timeout for an instance that is stopping.
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for the agent to report the volumes, and for the jobs of other replicas to appear.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Job {
+impl VolumeJobRun {
     /// Returns the entry of `target` that [`Self::restore`] would use, after the same checks.
-    pub(super) fn plan_restore(&self, Target { store, operation }: Target<'_>) -> Result<Outcome, JobError> {
+    pub(super) fn plan_restore(&self, OpenTarget { store, operation }: OpenTarget<'_>) -> Result<JobOutcome, JobError> {
         let role = self.checked_role()?;
         let catalog = store.catalog(&self.progress)?;
         // With `--as`, the job's instance is not the one whose history is remembered.
-        let target = Target { store, operation: Operation { instance: &self.source, ..operation } };
+        let target = OpenTarget { store, operation: Operation { instance: &self.source, ..operation } };
         let chosen = target.operation.choose(&catalog, self.name())?;
         self.ensure_common_image(chosen, role)?;
 
@@ -49,10 +49,14 @@ impl Job {
         }
 
         let verdicts = catalog.get(chosen.name).map(|entry| target.operation.known_verdict(&*target.store, entry));
-        Ok(Outcome { warnings, backups: self.describe(&target, verdicts.into_iter().collect()), ..Outcome::default() })
+        Ok(JobOutcome {
+            warnings,
+            backups: self.describe(&target, verdicts.into_iter().collect()),
+            ..JobOutcome::default()
+        })
     }
 
-    pub(super) fn checked_role(&self) -> Result<Role, JobError> {
+    pub(super) fn checked_role(&self) -> Result<RestoreRole, JobError> {
         if let Some(shown) = self.cluster.instance(&self.instance)? {
             self.ensure_not_shared(&shown.runner)?;
         }
@@ -65,8 +69,8 @@ impl Job {
     }
 
     /// Fails if a replacement would leave all of the recipient's volumes as they are.
-    fn ensure_common_image(&self, backup: Backup<'_>, role: Role) -> Result<(), JobError> {
-        if role != Role::Replacement {
+    fn ensure_common_image(&self, backup: Backup<'_>, role: RestoreRole) -> Result<(), JobError> {
+        if role != RestoreRole::Replacement {
             return Ok(());
         }
         let present = self.volumes.images(&self.instance.to_string())?.unwrap_or_default();
@@ -77,7 +81,7 @@ impl Job {
     }
 
     /// Restores from `target`, whose entries are each a `noun`.
-    pub(super) fn restore(&self, target: &Target<'_>, noun: &str) -> Result<Outcome, JobError> {
+    pub(super) fn restore(&self, target: &OpenTarget<'_>, noun: &str) -> Result<JobOutcome, JobError> {
         let role = self.checked_role()?;
         let catalog = target.store.catalog(&self.progress)?;
         let backup = target.operation.choose(&catalog, self.name())?;
@@ -88,8 +92,8 @@ impl Job {
             return Err(OperationError::Changed.into());
         }
         let source = match role {
-            Role::Copy | Role::Replacement => format!("{noun} {} of {}", backup.name, self.spec.instance),
-            Role::Own | Role::Moved => format!("{noun} {}", backup.name),
+            RestoreRole::Copy | RestoreRole::Replacement => format!("{noun} {} of {}", backup.name, self.spec.instance),
+            RestoreRole::Own | RestoreRole::Moved => format!("{noun} {}", backup.name),
         };
         let mut outcome = self.put_in_place(staged, role, &source)?;
         outcome.warnings.extend(self.mount_warning(&*target.store));
@@ -100,13 +104,13 @@ impl Job {
     pub(super) fn put_in_place(
         &self,
         mut staged: StagedRestore,
-        role: Role,
+        role: RestoreRole,
         source: &str,
-    ) -> Result<Outcome, JobError> {
+    ) -> Result<JobOutcome, JobError> {
         self.progress.check().map_err(OperationError::from)?;
         let aside = self.volumes.path(&self.volumes.next_aside_name(&self.instance.to_string()));
 
-        if self.spec.restart && role == Role::Own && self.is_placed_here()? {
+        if self.spec.restart && role == RestoreRole::Own && self.is_placed_here()? {
             self.replace_at_restart(&staged, None)?;
         } else {
             self.recorder.update(|record| record.staged_id = staged.id())?;
@@ -122,13 +126,13 @@ impl Job {
 
         let mut warnings = std::mem::take(&mut staged.warnings);
         if self.spec.restart {
-            let at = if role == Role::Moved { StartAt::ThisHost } else { StartAt::ItsHost };
+            let at = if role == RestoreRole::Moved { StartAt::ThisHost } else { StartAt::ItsHost };
             warnings.extend(self.start(at)?);
         }
 
         let instance = &self.instance;
         let message = match role {
-            Role::Copy => format!(
+            RestoreRole::Copy => format!(
                 "{instance} has a copy of {source}; declare {} to start it on {}",
                 instance.vm,
                 self.config.name()
@@ -138,17 +142,21 @@ impl Job {
             }
             _ => format!("{instance} was restored from {source}"),
         };
-        Ok(Outcome { message, warnings, backups: Vec::new() })
+        Ok(JobOutcome { message, warnings, backups: Vec::new() })
     }
 
     /// Returns the snapshot that [`Self::undo_update`] would use, if it needs one.
-    pub(super) fn plan_undo_update(&self) -> Result<Outcome, JobError> {
+    pub(super) fn plan_undo_update(&self) -> Result<JobOutcome, JobError> {
         let runner = self.rollback_runner()?.ok_or(JobError::NoRollback)?;
         let (target, warnings) = self.undo_source(&runner)?;
         let catalog = target.store.catalog(&self.progress)?;
         let chosen = self.snapshot_before(&catalog, &runner)?.and_then(|snapshot| catalog.get(snapshot.name));
         let verdicts = chosen.map(|entry| (entry.clone(), None));
-        Ok(Outcome { warnings, backups: self.describe(&target, verdicts.into_iter().collect()), ..Outcome::default() })
+        Ok(JobOutcome {
+            warnings,
+            backups: self.describe(&target, verdicts.into_iter().collect()),
+            ..JobOutcome::default()
+        })
     }
 
     /// Returns whether `runner` was the last to use the volumes.
@@ -165,7 +173,7 @@ impl Job {
     }
 
     /// Returns the instance to the snapshot from before its update, while its VM is rolled back.
-    pub(super) fn undo_update(&self) -> Result<Outcome, JobError> {
+    pub(super) fn undo_update(&self) -> Result<JobOutcome, JobError> {
         let runner = self.rollback_runner()?.ok_or(JobError::NoRollback)?;
         let (target, _) = self.undo_source(&runner)?;
         let catalog = target.store.catalog(&self.progress)?;
@@ -174,14 +182,14 @@ impl Job {
             self.cluster.roll_back(&self.instance)?;
             let message =
                 format!("{} last ran the previous configuration, so its volumes are unchanged", self.instance);
-            return Ok(Outcome { message, ..Outcome::default() });
+            return Ok(JobOutcome { message, ..JobOutcome::default() });
         };
-        let mut staged = self.stage(&target, snapshot, Role::Own)?;
+        let mut staged = self.stage(&target, snapshot, RestoreRole::Own)?;
         self.replace_at_restart(&staged, Some(&runner))?;
         staged.warnings.extend(self.start(StartAt::ItsHost)?);
         let message =
             format!("{} runs its previous configuration with the volumes of {}", self.instance, snapshot.name);
-        Ok(Outcome { message, warnings: std::mem::take(&mut staged.warnings), backups: Vec::new() })
+        Ok(JobOutcome { message, warnings: std::mem::take(&mut staged.warnings), backups: Vec::new() })
     }
 
     /// Fails if the instance has returned to `runner` with the data that a failed update left. Its snapshot is not
@@ -204,7 +212,7 @@ impl Job {
         Ok(())
     }
 
-    fn stage(&self, target: &Target<'_>, backup: Backup<'_>, role: Role) -> Result<StagedRestore, JobError> {
+    fn stage(&self, target: &OpenTarget<'_>, backup: Backup<'_>, role: RestoreRole) -> Result<StagedRestore, JobError> {
         let owner = AccountIds::lookup(&self.config.vm_account(), None)?;
         let runner = self.cluster.instance(&self.instance)?.map(|shown| Runner::new(shown.runner));
         let mut staged = target.operation.stage(&*target.store, backup, role, &owner)?;
@@ -217,7 +225,7 @@ impl Job {
     }
 
     /// Checks that the instance may get new volumes on this host, and returns what they are to it.
-    pub(super) fn role(&self) -> Result<Role, JobError> {
+    pub(super) fn role(&self) -> Result<RestoreRole, JobError> {
         let instance = self.instance.clone();
         let own = self.config.name();
         if !self.spec.restore_as.is_empty() {
@@ -230,13 +238,17 @@ impl Job {
         let placed = status.instances.iter().find(|shown| shown.name == instance.to_string() && !shown.node.is_empty());
         let home = homes.next().map(|found| found.node).or(placed.map(|shown| shown.node.clone()));
         let Some(node) = home.filter(|node| node != own.as_str()) else {
-            return if self.spec.restart { Ok(Role::Own) } else { self.ensure_stopped().map(|()| Role::Own) };
+            return if self.spec.restart {
+                Ok(RestoreRole::Own)
+            } else {
+                self.ensure_stopped().map(|()| RestoreRole::Own)
+            };
         };
         role_away_from_home(&self.spec, instance, node, &status)
     }
 
     /// Like [`Self::role`], for the volumes of another instance.
-    fn role_under_other_name(&self) -> Result<Role, JobError> {
+    fn role_under_other_name(&self) -> Result<RestoreRole, JobError> {
         let instance = self.instance.clone();
         let own = self.config.name();
         let shown = self.cluster.instance(&instance)?;
@@ -258,7 +270,7 @@ impl Job {
                 Some(shown) if may_replace && shown.volumes_host.is_empty() && shown.disk_mib == 0 => {
                     Err(JobError::NoVolumesToReplace(instance))
                 }
-                _ => Ok(Role::Copy),
+                _ => Ok(RestoreRole::Copy),
             };
         }
 
@@ -270,7 +282,7 @@ impl Job {
             return Err(if is_taken { JobError::Taken(instance) } else { JobError::Exists(instance) });
         }
         self.ensure_replaceable(other_home)?;
-        Ok(Role::Replacement)
+        Ok(RestoreRole::Replacement)
     }
 
     /// Checks that the instance is stopped, and that neither its volumes nor `other_home` tie it to another host.
@@ -328,7 +340,7 @@ impl Job {
 
     /// Waits until the jobs of all other replicas are ready too, so that either all are rolled back or none.
     pub(super) fn wait_for_peers(&self) -> Result<(), JobError> {
-        self.progress.begin(Step::Waiting, 0);
+        self.progress.begin(VolumeStep::Waiting, 0);
         for peer in &self.spec.peers {
             let mut last_seen = Instant::now();
             loop {
@@ -339,7 +351,9 @@ impl Job {
                     }
                     Ok(job) => {
                         let step = job.progress.unwrap_or_default().step;
-                        if [Step::Waiting, Step::Restarting, Step::Starting].iter().any(|ready| ready.as_str() == step)
+                        if [VolumeStep::Waiting, VolumeStep::Restarting, VolumeStep::Starting]
+                            .iter()
+                            .any(|ready| ready.as_str() == step)
                         {
                             break;
                         }
@@ -356,19 +370,19 @@ impl Job {
     }
 }
 
-/// Like [`Job::role`], for an instance that has its volumes or its placement on another host, `node`.
+/// Like [`VolumeJobRun::role`], for an instance that has its volumes or its placement on another host, `node`.
 fn role_away_from_home(
     spec: &proto::VolumeJobSpec,
     instance: InstanceId,
     node: String,
     status: &proto::StatusReply,
-) -> Result<Role, JobError> {
+) -> Result<RestoreRole, JobError> {
     let is_dead = status.nodes.iter().any(|host| host.name == node && host.lease() == Some(LeaseState::Dead));
     if !is_dead {
         return Err(JobError::Elsewhere { instance, node });
     }
     if spec.restart {
-        return Ok(Role::Moved);
+        return Ok(RestoreRole::Moved);
     }
 
     let shown = status.instances.iter().find(|shown| shown.name == instance.to_string());
@@ -397,11 +411,11 @@ mod tests {
         }
     }
 
-    fn restore(status: &proto::StatusReply) -> Result<Role, JobError> {
+    fn restore(status: &proto::StatusReply) -> Result<RestoreRole, JobError> {
         role_away_from_home(&proto::VolumeJobSpec::default(), "db-0".parse().unwrap(), "beta".to_owned(), status)
     }
 
-    fn restore_and_restart(status: &proto::StatusReply) -> Result<Role, JobError> {
+    fn restore_and_restart(status: &proto::StatusReply) -> Result<RestoreRole, JobError> {
         let spec = proto::VolumeJobSpec { restart: true, ..<_>::default() };
         role_away_from_home(&spec, "db-0".parse().unwrap(), "beta".to_owned(), status)
     }
@@ -412,7 +426,7 @@ mod tests {
             let role = restore_and_restart(&cluster(lease));
             assert!(matches!(role, Err(JobError::Elsewhere { .. })), "{lease}: {role:?}");
         }
-        assert_eq!(restore_and_restart(&cluster(LeaseState::Dead)).unwrap(), Role::Moved);
+        assert_eq!(restore_and_restart(&cluster(LeaseState::Dead)).unwrap(), RestoreRole::Moved);
     }
 
     #[test]

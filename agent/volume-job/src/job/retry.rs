@@ -4,18 +4,18 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_daemon::volume_jobs::retry::{Retry, successor};
+use blixard_daemon::volume_jobs::retry::{JobRetry, successor};
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl as _, RunState};
 use blixard_host::backup::operation::Made;
 use blixard_host::fence::processes_of;
 use blixard_host::run_dir::{self, RunRecord};
-use blixard_host::volumes::progress::Step;
+use blixard_host::volumes::progress::VolumeStep;
 use blixard_proto::api as proto;
 use blixard_sys::ErrorText;
 
-use super::backups::Target;
-use super::{Job, JobError};
+use super::backups::OpenTarget;
+use super::{JobError, VolumeJobRun};
 
 /// Enough for an update and its rollback. A crash loop must not hold up the backups of other VMs.
 const MAX_ATTEMPTS: u32 = 4;
@@ -35,9 +35,9 @@ struct Presence {
     has_volumes: bool,
 }
 
-impl Job {
+impl VolumeJobRun {
     /// Makes the backup, or fails with `HandedOver` if the new host of the volumes does.
-    pub(super) fn back_up_with_retries(&self) -> Result<(Target<'_>, Made), JobError> {
+    pub(super) fn back_up_with_retries(&self) -> Result<(OpenTarget<'_>, Made), JobError> {
         // The volumes may have left while the job was queued.
         let has_left = self.cluster.overview()?.instance(&self.instance).is_some_and(|shown| self.is_elsewhere(shown));
         if has_left || self.spec.follows_move {
@@ -104,30 +104,30 @@ impl Job {
 
     /// Waits until an attempt on this host can succeed, or hands the backup over.
     fn wait_until_settled(&self) -> Result<(), JobError> {
-        self.progress.begin(Step::Waiting, 0);
+        self.progress.begin(VolumeStep::Waiting, 0);
         self.progress.set_detail(format!("the restart or move of {}", self.instance));
         let began = Instant::now();
         let mut unsettled_at = began;
         while unsettled_at.elapsed() < SETTLE_TIME && began.elapsed() < SETTLE_TIMEOUT {
             self.pause_briefly()?;
             match self.next_attempt() {
-                Ok(Retry::Here) => {}
-                Ok(Retry::Later) | Err(_) => unsettled_at = Instant::now(),
-                Ok(Retry::On(host)) => {
+                Ok(JobRetry::Here) => {}
+                Ok(JobRetry::Later) | Err(_) => unsettled_at = Instant::now(),
+                Ok(JobRetry::On(host)) => {
                     let job = self.hand_over(host)?;
                     return Err(JobError::HandedOver { instance: self.instance.clone(), job });
                 }
             }
         }
-        self.progress.begin(Step::Preparing, 0);
+        self.progress.begin(VolumeStep::Preparing, 0);
         Ok(())
     }
 
     /// Only a handover requires a quorum, so that two hosts with different views do not pass a backup back and forth.
-    fn next_attempt(&self) -> Result<Retry, JobError> {
+    fn next_attempt(&self) -> Result<JobRetry, JobError> {
         let own = self.config.name().as_str();
-        Ok(match Retry::of(self.cluster.overview()?.instance(&self.instance), own) {
-            Retry::On(_) => Retry::of(self.cluster.instance(&self.instance)?.as_ref(), own),
+        Ok(match JobRetry::of(self.cluster.overview()?.instance(&self.instance), own) {
+            JobRetry::On(_) => JobRetry::of(self.cluster.instance(&self.instance)?.as_ref(), own),
             local => local,
         })
     }

@@ -1,28 +1,28 @@
 //! The jobs that delete a set-aside copy, or make it the instance's volumes.
 
 use blixard_host::account::AccountIds;
-use blixard_host::backup::restore::Role;
+use blixard_host::backup::restore::RestoreRole;
 use blixard_host::shell::word;
 use blixard_proto::state::VolumeOperation;
 
-use super::{Job, JobError, Outcome};
+use super::{JobError, JobOutcome, VolumeJobRun};
 
-impl Job {
-    pub(super) fn delete_copy(&self) -> Result<Outcome, JobError> {
+impl VolumeJobRun {
+    pub(super) fn delete_copy(&self) -> Result<JobOutcome, JobError> {
         self.volumes.delete_set_aside(&self.instance, &self.spec.name)?;
-        Ok(Outcome {
+        Ok(JobOutcome {
             message: format!("{} on {} was deleted", self.spec.name, self.config.name()),
-            ..Outcome::default()
+            ..JobOutcome::default()
         })
     }
 
     /// Returns the images that [`Self::restore_copy`] would restore as the message, after the same checks.
-    pub(super) fn plan_restore_copy(&self) -> Result<Outcome, JobError> {
+    pub(super) fn plan_restore_copy(&self) -> Result<JobOutcome, JobError> {
         let images = self.operation().images_to_restore(&self.spec.name, self.role_of_copy()?)?;
-        Ok(Outcome { message: images.iter().map(word).collect::<Vec<_>>().join(", "), ..Outcome::default() })
+        Ok(JobOutcome { message: images.iter().map(word).collect::<Vec<_>>().join(", "), ..JobOutcome::default() })
     }
 
-    fn role_of_copy(&self) -> Result<Role, JobError> {
+    fn role_of_copy(&self) -> Result<RestoreRole, JobError> {
         self.volumes.set_aside_path(&self.instance, &self.spec.name)?;
         self.checked_role().map_err(|error| match error {
             JobError::Elsewhere { instance, node } => {
@@ -32,7 +32,7 @@ impl Job {
         })
     }
 
-    pub(super) fn restore_copy(&self) -> Result<Outcome, JobError> {
+    pub(super) fn restore_copy(&self) -> Result<JobOutcome, JobError> {
         let name = &self.spec.name;
         let role = self.role_of_copy()?;
         let owner = AccountIds::lookup(&self.config.vm_account(), None)?;

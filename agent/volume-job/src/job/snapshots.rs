@@ -6,19 +6,19 @@ use blixard_host::backup::error::OperationError;
 use blixard_host::backup::operation::Made;
 use blixard_host::backup::snapshot_index::{HostListing, Listings, Located, merge};
 use blixard_host::backup::snapshots::MAX_SNAPSHOTS;
-use blixard_host::backup::targets::Store as _;
+use blixard_host::backup::targets::BackupStore as _;
 use blixard_model::types::{NodeName, StorePath};
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 
-use super::backups::Target;
-use super::{Job, JobError, Outcome};
+use super::backups::OpenTarget;
+use super::{JobError, JobOutcome, VolumeJobRun};
 
 mod store;
 
 use store::AllSnapshots;
 
-impl Job {
+impl VolumeJobRun {
     /// Lists the snapshots of all hosts, and returns a warning for each host that does not respond.
     fn find_snapshots(&self) -> Result<(AllSnapshots<'_>, Vec<String>), JobError> {
         let own = self.config.name();
@@ -73,7 +73,7 @@ impl Job {
         Ok((AllSnapshots::new(self, merge(&listings, &unreachable)), warnings))
     }
 
-    pub(super) fn plan_rollback(&self) -> Result<Outcome, JobError> {
+    pub(super) fn plan_rollback(&self) -> Result<JobOutcome, JobError> {
         let (source, warnings) = self.rollback_source()?;
         let mut planned = self.plan_restore(source)?;
         planned.warnings.extend(warnings);
@@ -82,16 +82,16 @@ impl Job {
 
     /// Returns the snapshots of all hosts, and warnings if a later one may exist. Fails if the one that the job names,
     /// or else the latest, is unreachable.
-    pub(super) fn rollback_source(&self) -> Result<(Target<'_>, Vec<String>), JobError> {
+    pub(super) fn rollback_source(&self) -> Result<(OpenTarget<'_>, Vec<String>), JobError> {
         let (all, warnings) = self.find_snapshots()?;
         let is_meant = |found: &&Located| self.name().is_none_or(|name| found.entry.name == name);
         all.located().iter().rfind(is_meant).map_or(Ok(()), ensure_reachable)?;
         let warnings = if self.name().is_some() { Vec::new() } else { warnings };
-        Ok((Target { store: Box::new(all), operation: self.operation() }, warnings))
+        Ok((OpenTarget { store: Box::new(all), operation: self.operation() }, warnings))
     }
 
     /// Like [`Self::rollback_source`], for the snapshot with the data that `runner` left before an update.
-    pub(super) fn undo_source(&self, runner: &StorePath) -> Result<(Target<'_>, Vec<String>), JobError> {
+    pub(super) fn undo_source(&self, runner: &StorePath) -> Result<(OpenTarget<'_>, Vec<String>), JobError> {
         let (all, warnings) = self.find_snapshots()?;
         let automatic: Vec<_> = all.located().iter().filter(|found| found.stored.updated_from.is_some()).collect();
         let needed = automatic.iter().rfind(|found| found.stored.updated_from.as_ref() == Some(runner));
@@ -102,10 +102,10 @@ impl Job {
             ensure_reachable(needed)?;
         }
 
-        Ok((Target { store: Box::new(all), operation: self.operation() }, warnings))
+        Ok((OpenTarget { store: Box::new(all), operation: self.operation() }, warnings))
     }
 
-    pub(super) fn snapshot(&self) -> Result<Outcome, JobError> {
+    pub(super) fn snapshot(&self) -> Result<JobOutcome, JobError> {
         let operation = self.operation();
         let Made { entry, warnings } = if self.local.before_update {
             // The snapshot must depend neither on a quorum nor on other hosts.
@@ -114,8 +114,8 @@ impl Job {
             operation.snapshot(Some(&self.unused_name()?))?
         };
         let message = format!("snapshot \"{}\" of {} was taken", entry.name, self.instance);
-        let own = Target { store: Box::new(operation.snapshots()), operation };
-        Ok(Outcome { message, warnings, backups: self.describe(&own, vec![(entry, None)]) })
+        let own = OpenTarget { store: Box::new(operation.snapshots()), operation };
+        Ok(JobOutcome { message, warnings, backups: self.describe(&own, vec![(entry, None)]) })
     }
 
     /// Returns the name for a new snapshot, which no host has used.
@@ -130,10 +130,10 @@ impl Job {
         }
     }
 
-    pub(super) fn list_snapshots(&self) -> Result<Outcome, JobError> {
+    pub(super) fn list_snapshots(&self) -> Result<JobOutcome, JobError> {
         let (all, warnings) = self.find_snapshots()?;
         let located = all.located().to_vec();
-        let target = Target { store: Box::new(all), operation: self.operation() };
+        let target = OpenTarget { store: Box::new(all), operation: self.operation() };
         let mut backups = self.describe(&target, target.operation.list(&*target.store)?);
         for (shown, found) in backups.iter_mut().zip(located).filter(|(_, found)| !found.is_reachable) {
             shown.host = found.stored.host.to_string();
@@ -141,10 +141,10 @@ impl Job {
             shown.damage.clear();
             shown.unreachable = true;
         }
-        Ok(Outcome { warnings, backups, ..Outcome::default() })
+        Ok(JobOutcome { warnings, backups, ..JobOutcome::default() })
     }
 
-    pub(super) fn delete_snapshot(&self) -> Result<Outcome, JobError> {
+    pub(super) fn delete_snapshot(&self) -> Result<JobOutcome, JobError> {
         let (all, _) = self.find_snapshots()?;
         all.catalog(&self.progress)?.find(&self.spec.name).map_err(OperationError::from)?;
         let found = all.find(&self.spec.name).expect("the catalog has it");
@@ -162,7 +162,7 @@ impl Job {
             self.find_snapshots()?;
         }
         let message = format!("snapshot \"{}\" of {} was deleted", self.spec.name, self.instance);
-        Ok(Outcome { message, ..Outcome::default() })
+        Ok(JobOutcome { message, ..JobOutcome::default() })
     }
 
     fn delete_elsewhere(&self, found: &Located) -> Result<(), JobError> {

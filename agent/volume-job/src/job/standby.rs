@@ -2,25 +2,25 @@
 
 use blixard_host::backup::error::OperationError;
 use blixard_host::relay::{self, Comparison};
-use blixard_host::volumes::progress::{Cancelled, Step};
+use blixard_host::volumes::progress::{Cancelled, VolumeStep};
 use blixard_model::types::InstanceId;
 use blixard_proto::api as proto;
 use blixard_proto::state::{LeaseState, StandbyPurpose, SyncState};
 use blixard_sys::amounts::size;
 
-use super::{Job, JobError, Outcome};
+use super::{JobError, JobOutcome, VolumeJobRun};
 use crate::invalidate_copy;
 
-impl Job {
-    pub(super) fn verify_standby(&self) -> Result<Outcome, JobError> {
+impl VolumeJobRun {
+    pub(super) fn verify_standby(&self) -> Result<JobOutcome, JobError> {
         let standby = self.cluster.instance(&self.instance)?.and_then(|shown| shown.standby);
         let standby = standby.ok_or(JobError::NoStandby)?;
         if standby.state() != Some(SyncState::InSync) {
             return Err(JobError::OutOfSync { host: standby.host });
         }
-        let on_progress = |relay::Progress { remaining_bytes, total_bytes }| {
-            if self.progress.report().step != Step::Verifying {
-                self.progress.begin(Step::Verifying, total_bytes);
+        let on_progress = |relay::ReplicationProgress { remaining_bytes, total_bytes }| {
+            if self.progress.report().step != VolumeStep::Verifying {
+                self.progress.begin(VolumeStep::Verifying, total_bytes);
             }
             let done_bytes = total_bytes.saturating_sub(remaining_bytes);
             self.progress.advance(done_bytes.saturating_sub(self.progress.report().done_bytes)).is_ok()
@@ -58,7 +58,7 @@ impl Job {
 }
 
 /// Returns the result of a job that has compared an instance's volumes with their copy on `host`.
-fn judge_comparison(instance: &InstanceId, host: String, comparison: Comparison) -> Result<Outcome, JobError> {
+fn judge_comparison(instance: &InstanceId, host: String, comparison: Comparison) -> Result<JobOutcome, JobError> {
     let Comparison { total_bytes, differing_bytes, differing_images, busy_bytes } = comparison;
     if differing_bytes > 0 {
         let images = Vec::from_iter(differing_images).join(", ");
@@ -66,7 +66,7 @@ fn judge_comparison(instance: &InstanceId, host: String, comparison: Comparison)
     }
     let compared = size(total_bytes.saturating_sub(busy_bytes));
     let busy = format!("{busy_bytes} bytes were not compared, because the guest kept writing them");
-    Ok(Outcome {
+    Ok(JobOutcome {
         message: format!("{instance}: the copy on {host} matches in {compared}"),
         warnings: (busy_bytes > 0).then_some(busy).into_iter().collect(),
         backups: Vec::new(),
@@ -83,7 +83,7 @@ fn is_stranded(shown: &proto::Instance, hosts: &[proto::Node]) -> bool {
 mod tests {
     use super::*;
 
-    fn judge(comparison: Comparison) -> Result<Outcome, JobError> {
+    fn judge(comparison: Comparison) -> Result<JobOutcome, JobError> {
         judge_comparison(&"db-0".parse().unwrap(), "beta".to_owned(), Comparison { total_bytes: 8 << 20, ..comparison })
     }
 

@@ -14,17 +14,17 @@ use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl as _, RunState};
 use blixard_host::runner::Runner;
 use blixard_host::trial::view::View;
-use blixard_host::trial::{self, Failure, Symptom, System, TrialDir, TrialName, isolation};
+use blixard_host::trial::{self, Symptom, System, TrialDir, TrialFailure, TrialName, isolation};
 use blixard_host::volumes::VolumesError;
 use blixard_model::unit::VmUnit;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 use blixard_sys::ErrorText;
-use verdict::Verdict;
+use verdict::TrialVerdict;
 
-use super::backups::Target;
-use super::{Job, JobError, Outcome};
-use crate::error::CopyError;
+use super::backups::OpenTarget;
+use super::{JobError, JobOutcome, VolumeJobRun};
+use crate::error::TestCopyError;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -40,15 +40,15 @@ impl BootSpec {
     }
 }
 
-impl Job {
-    pub(super) fn run_trial(&self, operation: VolumeOperation) -> Result<Outcome, JobError> {
+impl VolumeJobRun {
+    pub(super) fn run_trial(&self, operation: VolumeOperation) -> Result<JobOutcome, JobError> {
         let spec = self.recorder.record().trial.clone().ok_or(JobError::Unsupported)?;
         let mut boot_spec = self.boot_spec(&spec, spec.system.as_ref())?;
         ensure_isolated(&boot_spec)?;
         if operation.is_interactive() {
             boot_spec.system.settle = Duration::ZERO;
         } else if boot_spec.system.unit.ready.is_none() {
-            return Err(CopyError::NoCheck.into());
+            return Err(TestCopyError::NoCheck.into());
         }
         self.ensure_room(&boot_spec)?;
         let result = match operation {
@@ -56,7 +56,7 @@ impl Job {
             VolumeOperation::BootBackup => self.test_backup(&spec, &boot_spec),
             _ => self.run_for_user(operation, &spec, &boot_spec),
         };
-        trial::remove(&self.trial_dir()).map_err(CopyError::from)?;
+        trial::remove(&self.trial_dir()).map_err(TestCopyError::from)?;
         result
     }
 
@@ -80,8 +80,8 @@ impl Job {
     }
 
     /// Removes what a killed job has left.
-    pub(super) fn recover_trial(&self) -> Result<Outcome, JobError> {
-        trial::remove(&self.trial_dir()).map_err(CopyError::from)?;
+    pub(super) fn recover_trial(&self) -> Result<JobOutcome, JobError> {
+        trial::remove(&self.trial_dir()).map_err(TestCopyError::from)?;
         if self.recorder.record().has_viewed_original {
             let _lock = self.wait_for_lock(Duration::MAX)?;
             self.operation().clean_up()?;
@@ -112,7 +112,7 @@ impl Job {
         operation: VolumeOperation,
         spec: &proto::TrialSpec,
         boot_spec: &BootSpec,
-    ) -> Result<Outcome, JobError> {
+    ) -> Result<JobOutcome, JobError> {
         let timeout = Some(spec.timeout_seconds).filter(|seconds| *seconds > 0).map(Duration::from_secs);
         let run = |view: View| Err(self.keep_running(boot_spec, &view, timeout.unwrap_or(DEFAULT_TIMEOUT)));
         if operation == VolumeOperation::Try {
@@ -131,7 +131,7 @@ impl Job {
     fn verify_volumes(&self, view: &View, runner: &Runner) -> Result<(), JobError> {
         match self.volumes.verify(&self.instance, runner) {
             // Its hint is to rename the image, which the original still needs.
-            Err(VolumesError::Renamed { old, new, .. }) => Err(CopyError::Renamed { old, new }.into()),
+            Err(VolumesError::Renamed { old, new, .. }) => Err(TestCopyError::Renamed { old, new }.into()),
             Err(error) => Err(error.into()),
             // The launcher does not detect a rename without a list of the volumes.
             Ok(_) if runner.declared_volumes().is_none() => ensure_not_renamed(view, runner, &[]),
@@ -140,33 +140,35 @@ impl Job {
     }
 
     /// Records a verdict in the copy's status, and returns the job's result. `message` is that of a passed test.
-    fn conclude_test(&self, verdict: Verdict, message: String) -> Result<Outcome, JobError> {
+    fn conclude_test(&self, verdict: TrialVerdict, message: String) -> Result<JobOutcome, JobError> {
         let (error, log) = match verdict {
-            Verdict::Passed => {
+            TrialVerdict::Passed => {
                 let warnings = self.recorder.record().job.warnings.clone();
-                return Ok(Outcome { message, warnings, ..Outcome::default() });
+                return Ok(JobOutcome { message, warnings, ..JobOutcome::default() });
             }
-            Verdict::Failed(failure) => (self.error_of(&failure), failure.log),
-            Verdict::ControlFailed(Failure { reason, log, .. }) => (CopyError::ControlFailed(reason), log),
+            TrialVerdict::Failed(failure) => (self.error_of(&failure), failure.log),
+            TrialVerdict::ControlFailed(TrialFailure { reason, log, .. }) => {
+                (TestCopyError::ControlFailed(reason), log)
+            }
         };
 
         self.update_status(|status| {
-            status.has_failed_test = !matches!(error, CopyError::ControlFailed(_));
+            status.has_failed_test = !matches!(error, TestCopyError::ControlFailed(_));
             status.log = log;
         })?;
         Err(error.into())
     }
 
     /// Returns the error of a failed test, with the next step that suits its symptom.
-    fn error_of(&self, failure: &Failure) -> CopyError {
+    fn error_of(&self, failure: &TrialFailure) -> TestCopyError {
         let reason = failure.reason.clone();
         match failure.symptom {
-            Symptom::DataLeftBehind => CopyError::DataLeftBehind(reason),
+            Symptom::DataLeftBehind => TestCopyError::DataLeftBehind(reason),
             Symptom::Exit { .. } | Symptom::Stuck | Symptom::Check(_) => {
                 let unit = self.trial_dir().unit();
-                CopyError::FailedInIsolation { reason, unit, host: self.config.name().to_string() }
+                TestCopyError::FailedInIsolation { reason, unit, host: self.config.name().to_string() }
             }
-            Symptom::NoStart | Symptom::OutOfMemory => CopyError::Failed(reason),
+            Symptom::NoStart | Symptom::OutOfMemory => TestCopyError::Failed(reason),
         }
     }
 
@@ -179,16 +181,16 @@ impl Job {
             if spec.has_volumes { self.volumes.disks(&self.instance)?.unwrap_or_default() } else { <_>::default() };
         // This host may have kept old volumes of an instance that has moved since the job was planned.
         if spec.has_volumes && (images.is_empty() || self.state() == RunState::Stopped && !self.is_home()) {
-            return Err(CopyError::NoVolumes.into());
+            return Err(TestCopyError::NoVolumes.into());
         }
         self.recorder.update(|record| record.has_viewed_original = spec.has_volumes)?;
-        Ok(View::of_present(&self.volumes, &self.instance, &images, self).map_err(CopyError::from)?)
+        Ok(View::of_present(&self.volumes, &self.instance, &images, self).map_err(TestCopyError::from)?)
     }
 
     /// Opens a backup or snapshot with the names that a restore would give its images, and records which one that is.
     fn view_of_backup(
         &self,
-        target: &Target<'_>,
+        target: &OpenTarget<'_>,
         catalog: &Catalog,
         backup: Backup<'_>,
         boot_spec: &BootSpec,
@@ -212,7 +214,7 @@ impl Job {
 
 fn ensure_isolated(boot_spec: &BootSpec) -> Result<(), JobError> {
     match isolation::obstacles(&boot_spec.runner()).into_iter().next() {
-        Some(obstacle) => Err(CopyError::from(obstacle).into()),
+        Some(obstacle) => Err(TestCopyError::from(obstacle).into()),
         None => Ok(()),
     }
 }

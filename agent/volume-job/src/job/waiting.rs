@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use blixard_host::backup::error::OperationError;
-use blixard_host::volumes::progress::{Progress, Step};
+use blixard_host::volumes::progress::{VolumeProgress, VolumeStep};
 
 use super::POLL_INTERVAL;
 
@@ -16,7 +16,7 @@ const MAX_DELAY: Duration = Duration::from_secs(30);
 /// Repeats `attempt` for up to `limit` while another operation is in its way, and shows which one that is.
 pub fn when_unobstructed<T>(
     limit: Duration,
-    progress: &Progress,
+    progress: &VolumeProgress,
     mut attempt: impl FnMut() -> Result<T, OperationError>,
 ) -> Result<T, OperationError> {
     let began = Instant::now();
@@ -28,7 +28,7 @@ pub fn when_unobstructed<T>(
             return result;
         }
 
-        progress.begin(Step::Waiting, 0);
+        progress.begin(VolumeStep::Waiting, 0);
         progress.set_detail(obstacle);
         let due = Instant::now() + delay;
         while Instant::now() < due {

@@ -2,13 +2,13 @@ use blixard_host::backup::error::OperationError;
 use blixard_host::volumes::progress::Cancelled;
 
 use super::*;
-use crate::error::CopyError;
+use crate::error::TestCopyError;
 
 fn running(operation: VolumeOperation) -> JobRecord {
     JobRecord::new("alpha", &JobId::random(), proto::VolumeJobSpec::new(operation, &"db-0"), JobState::Running)
 }
 
-fn finished(mut record: JobRecord, result: Result<Outcome, JobError>) -> proto::VolumeJob {
+fn finished(mut record: JobRecord, result: Result<JobOutcome, JobError>) -> proto::VolumeJob {
     record_result(&mut record, result);
     record.job
 }
@@ -49,7 +49,7 @@ fn a_damaged_backup_fails_a_verification_but_not_a_listing() {
         (VolumeOperation::ListBackups, "data.img is truncated", JobState::Succeeded),
     ] {
         let backup = proto::VolumeBackup { damage: damage.to_owned(), ..<_>::default() };
-        let outcome = Outcome { backups: vec![proto::VolumeBackup::default(), backup], ..Outcome::default() };
+        let outcome = JobOutcome { backups: vec![proto::VolumeBackup::default(), backup], ..JobOutcome::default() };
         assert_eq!(finished(running(operation), Ok(outcome)).state(), Some(expected), "{operation}: {damage}");
     }
 }
@@ -65,7 +65,7 @@ fn a_backup_that_was_handed_over_is_cancelled_and_names_its_successor() {
 
 #[test]
 fn only_a_working_copy_of_a_user_is_cancelled_when_it_must_give_way() {
-    let disk_full = || JobError::from(CopyError::DiskFull);
+    let disk_full = || JobError::from(TestCopyError::DiskFull);
     let working = proto::TrialStatus { is_running: true, ..<_>::default() };
     let exited = proto::TrialStatus::default();
     for (operation, status, error, expected) in [

@@ -49,8 +49,8 @@ async fn a_declared_host_gets_a_certificate_and_the_cluster_receives_its_key() {
     let Joined { identity, members, .. } = join_at(cluster.nodes[0].address(), &key, anchor).await.unwrap();
     assert_eq!((identity.cluster, identity.node), (anchor.cluster, NodeId(9)));
     assert!(members.get(NodeId(9)).is_some());
-    assert_eq!(*cluster.nodes[0].recorder.credential.lock().unwrap(), Some(Credential::Key(key.public())));
-    let elsewhere = Server { name: "beta".parse().unwrap(), ..server(0, cluster.nodes[0].address()) };
+    assert_eq!(*cluster.nodes[0].recorder.credential.lock().unwrap(), Some(PresentedCredential::Key(key.public())));
+    let elsewhere = ServerEntry { name: "beta".parse().unwrap(), ..server(0, cluster.nodes[0].address()) };
     let own = server(2, "127.0.0.1:7420".parse().unwrap());
     let error = join_declared(&elsewhere, &key, anchor, &join_params(own)).await.unwrap_err();
     assert!(blixard_sys::error_chain(&error).contains("alpha responded at the address of beta"), "{error}");

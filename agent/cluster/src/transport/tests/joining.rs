@@ -69,14 +69,14 @@ fn admit_request(transcript: &Transcript, secrets: &Secrets) -> AdmitRequest {
     }
 }
 
-fn own_server() -> Server {
+fn own_server() -> ServerEntry {
     server(2, "127.0.0.1:7420".parse().unwrap())
 }
 
 #[tokio::test]
 async fn an_uninitialised_host_discovers_and_joins_the_cluster() {
     let mut cluster = Cluster::start(2).await;
-    let servers: Vec<Server> =
+    let servers: Vec<ServerEntry> =
         vec![server(0, cluster.nodes[0].address()), server(1, cluster.nodes[1].address()), own_server()];
     let results = probe_servers(&servers, &secret(1), &"gamma".parse().unwrap()).await;
     let Ok(BootstrapDecision::Join(by)) = decide(&results) else { panic!("{results:?}") };
@@ -219,7 +219,9 @@ async fn joined_by(server_has: [u8; 2], joiner_has: [u8; 2]) -> Result<u8, JoinE
     let alpha = server(0, node.address());
     let [current, next] = joiner_has;
     join(&alpha, &secrets(current, next), &join_params(own_server())).await?;
-    let Some(Credential::Secret(proved)) = *node.recorder.credential.lock().unwrap() else { panic!("no secret") };
+    let Some(PresentedCredential::Secret(proved)) = *node.recorder.credential.lock().unwrap() else {
+        panic!("no secret")
+    };
     let is_proved = |byte: &u8| secret(*byte).current().id() == proved;
     Ok((1..4).find(is_proved).expect("one of the secrets matches"))
 }

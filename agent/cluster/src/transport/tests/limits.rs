@@ -15,7 +15,7 @@ use tokio_stream::StreamExt as _;
 use tonic::Code;
 
 use super::rig::*;
-use crate::pki::{Clock, unverified_client};
+use crate::pki::{CertificateClock, unverified_client};
 use crate::transport::link::QUEUE_MESSAGES;
 use crate::transport::*;
 
@@ -193,7 +193,7 @@ async fn a_full_queue_drops_and_reports_and_does_not_block() {
     // The peer accepts the connection and never responds, so the queue only fills.
     let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut directory = cluster.directory();
-    let Server { name, address } = server(1, unresponsive.local_addr().unwrap());
+    let ServerEntry { name, address } = server(1, unresponsive.local_addr().unwrap());
     directory.insert(node(1), Member { name, address, raft: Some(raft(1)) });
     let alone = &mut cluster.nodes[0];
     alone.directory.send_replace(Arc::new(directory));
@@ -212,7 +212,7 @@ async fn a_queue_is_bounded_in_bytes_too() {
     let mut cluster = Cluster::start(1).await;
     let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut directory = cluster.directory();
-    let Server { name, address } = server(1, unresponsive.local_addr().unwrap());
+    let ServerEntry { name, address } = server(1, unresponsive.local_addr().unwrap());
     directory.insert(node(1), Member { name, address, raft: Some(raft(1)) });
     let alone = &mut cluster.nodes[0];
     alone.directory.send_replace(Arc::new(directory));
@@ -226,8 +226,13 @@ async fn a_port_in_use_is_an_error_that_names_it() {
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let listen = taken.local_addr().unwrap();
     let node = Node::uninitialised(0, secret(1)).await;
-    let settings =
-        Settings { listen, own: server(0, listen), servers: list(), secrets: Some(secret(1)), clock: Clock::default() };
+    let settings = TransportSettings {
+        listen,
+        own: server(0, listen),
+        servers: list(),
+        secrets: Some(secret(1)),
+        clock: CertificateClock::default(),
+    };
     let started = Transport::start(settings, node.recorder.clone(), node.directory.subscribe()).await;
     let error = started.err().unwrap().to_string();
     assert!(error.contains(&listen.to_string()) && error.contains("node.listen"), "{error}");

@@ -9,11 +9,11 @@ use blixard_proto::peer::peer_client::PeerClient;
 use tokio::task::JoinHandle;
 
 use super::rig::*;
-use crate::pki::{Authority, Clock, ExpectedPeer, Issued, NodeIdentity, member_client};
+use crate::pki::{Authority, CertificateClock, ExpectedPeer, Issued, NodeIdentity, member_client};
 use crate::transport::*;
 
-const LATER: Clock = Clock { ahead: Duration::from_hours(80 * 24) };
-const LAST: Clock = Clock { ahead: Duration::from_hours(100 * 24) };
+const LATER: CertificateClock = CertificateClock { ahead: Duration::from_hours(80 * 24) };
+const LAST: CertificateClock = CertificateClock { ahead: Duration::from_hours(100 * 24) };
 
 /// Returns `identity` as renewed near the end of its first certificate's lifetime.
 fn renewed(authority: &Authority, identity: &NodeIdentity) -> NodeIdentity {
@@ -80,7 +80,7 @@ async fn connections_close_when_their_ca_is_no_longer_trusted() {
     let opened = calls(&cluster);
     let present = |at: usize, own: &NodeIdentity, list: &[&Arc<Authority>], certificate: Vec<u8>| {
         let issued = Issued { authorities: authorities(list), certificate };
-        let next = own.reissued(issued, Clock::default()).unwrap();
+        let next = own.reissued(issued, CertificateClock::default()).unwrap();
         cluster.nodes[at].transport.set_identity(&next).unwrap();
         next
     };
@@ -97,7 +97,7 @@ async fn connections_close_when_their_ca_is_no_longer_trusted() {
     assert_eq!(calls(&cluster), opened, "all certificates are still trusted");
     // The connections in both directions are reopened with certificates from the trusted CA.
     let last = Issued { authorities: authorities(&[&new_root]), certificate: identities[1].issued.certificate.clone() };
-    let last = identities[1].reissued(last, Clock::default()).unwrap();
+    let last = identities[1].reissued(last, CertificateClock::default()).unwrap();
     cluster.nodes[1].transport.set_identity(&last).unwrap();
     wait_for("two streams", || {}, || calls(&cluster).iter().zip(opened).all(|(now, then)| *now > then)).await;
     meet(&mut cluster, 0, 1).await;
@@ -124,7 +124,7 @@ async fn a_distrusted_connection_carries_messages_for_a_grace_period_and_then_cl
     let certificate = new.issue(&own.request().unwrap(), ClusterEpoch::FIRST, own.node).unwrap();
     let issued = Issued { authorities: vec![new.certificate().to_vec()], certificate };
     let rotated = cluster.nodes[1].transport.clone();
-    rotated.set_identity(&own.reissued(issued, Clock::default()).unwrap()).unwrap();
+    rotated.set_identity(&own.reissued(issued, CertificateClock::default()).unwrap()).unwrap();
     wait_for("a new link", || {}, || rotated.faults().contains_key(&node(0))).await;
 
     for (from, to) in [(0, 1), (1, 0)] {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blixard_model::types::{ClusterEpoch, NodeEpoch, NodeId, RaftId, Server};
+use blixard_model::types::{ClusterEpoch, NodeEpoch, NodeId, RaftId, ServerEntry};
 use blixard_sys::error_chain;
 use futures_util::StreamExt as _;
 use hyper_util::rt::TokioIo;
@@ -18,7 +18,8 @@ use tonic::body::Body;
 use tonic::transport::Channel;
 
 use crate::pki::{
-    Authority, Clock, ExpectedPeer, HostKey, NodeIdentity, NodeKey, Secrets, generate_cluster_id, member_client,
+    Authority, CertificateClock, ExpectedPeer, HostKey, NodeIdentity, NodeKey, Secrets, generate_cluster_id,
+    member_client,
 };
 use crate::transport::*;
 
@@ -33,7 +34,7 @@ pub fn key() -> NodeKey {
 }
 
 /// Returns join parameters for a new host with this name and address.
-pub fn join_params(own: Server) -> JoinParams {
+pub fn join_params(own: ServerEntry) -> JoinParams {
     JoinParams { own, key: key(), previous_epoch: None, supported_level: Level::NEWEST, role: NodeRole::Auto }
 }
 
@@ -60,12 +61,12 @@ pub fn secrets(current: u8, next: u8) -> Secrets {
     Secrets::read(&current, Some(&next)).unwrap()
 }
 
-pub fn server(at: usize, address: SocketAddr) -> Server {
+pub fn server(at: usize, address: SocketAddr) -> ServerEntry {
     format!("{}@{address}", NAMES[at]).parse().unwrap()
 }
 
 /// Returns a server list with placeholder addresses.
-pub fn list() -> Vec<Server> {
+pub fn list() -> Vec<ServerEntry> {
     (0..3).map(|at| server(at, "127.0.0.1:1".parse().unwrap())).collect()
 }
 
@@ -113,7 +114,7 @@ pub struct Recorder {
     pub authority: Option<Arc<Authority>>,
     pub admits: AtomicUsize,
     /// The credential of the last host that requested admission.
-    pub credential: Mutex<Option<Credential>>,
+    pub credential: Mutex<Option<PresentedCredential>>,
     pub forwards: AtomicUsize,
     pub unanswered_batches: AtomicUsize,
     pub calls: AtomicUsize,
@@ -211,10 +212,10 @@ impl Inbound for Recorder {
             ForwardBehaviour::Never => std::future::pending().await,
         }
     }
-    async fn snapshot(&self, _: NodeId, _: Position) -> Option<Arc<dyn SnapshotRows>> {
+    async fn snapshot(&self, _: NodeId, _: LogPosition) -> Option<Arc<dyn SnapshotRows>> {
         self.rows.lock().unwrap().clone()
     }
-    async fn admit(&self, candidate: Candidate) -> Result<Admission, PeerRefusal> {
+    async fn admit(&self, candidate: Candidate) -> Result<MemberAdmission, PeerRefusal> {
         self.admits.fetch_add(1, Ordering::Relaxed);
         *self.credential.lock().unwrap() = Some(candidate.credential);
         let authority = self.authority.as_ref().ok_or_else(|| PeerRefusal("no authority".to_owned()))?;
@@ -223,7 +224,7 @@ impl Inbound for Recorder {
         let issued = authority.issue_with_own_ca(&candidate.request, epoch, node);
         let issued = issued.map_err(|error| PeerRefusal(error.to_string()))?;
         let member = Member { name: candidate.name, address: candidate.address, raft: Some(RaftId(19)) };
-        Ok(Admission {
+        Ok(MemberAdmission {
             cluster: authority.cluster(),
             epoch,
             issued,
@@ -257,12 +258,12 @@ impl Node {
         authority: Option<Arc<Authority>>,
         cluster: Option<ClusterId>,
     ) -> Self {
-        Self::listen_at(Clock::default(), at, listen, secrets, authority, cluster).await
+        Self::listen_at(CertificateClock::default(), at, listen, secrets, authority, cluster).await
     }
 
     /// Like [`Self::listen`], with the given clock.
     pub async fn listen_at(
-        clock: Clock,
+        clock: CertificateClock,
         at: usize,
         listen: SocketAddr,
         secrets: Secrets,
@@ -292,7 +293,8 @@ impl Node {
             unreachable: unreachable_sender,
         });
         let directory = watch::Sender::new(Arc::new(MemberDirectory::default()));
-        let settings = Settings { listen, own: list()[at].clone(), servers: list(), secrets: Some(secrets), clock };
+        let settings =
+            TransportSettings { listen, own: list()[at].clone(), servers: list(), secrets: Some(secrets), clock };
         let transport = Transport::start(settings, recorder.clone(), directory.subscribe()).await.unwrap();
         Self { transport: Arc::new(transport), recorder, steps, unreachable, directory }
     }
@@ -353,7 +355,7 @@ impl Cluster {
 
     pub fn directory(&self) -> MemberDirectory {
         let member = |(at, started): (usize, &Node)| {
-            let Server { name, address } = server(at, started.address());
+            let ServerEntry { name, address } = server(at, started.address());
             (node(at), Member { name, address, raft: Some(raft(at)) })
         };
         let newest = NodeId(self.nodes.len() as u64);
@@ -403,5 +405,5 @@ pub async fn channel(address: SocketAddr, config: ClientConfig) -> Result<Channe
         let stream = once.take().ok_or_else(|| std::io::Error::other("used up"));
         async { stream }
     });
-    connect::endpoint(Tasks::default()).connect_with_connector(connector).await.map_err(|error| error_chain(&error))
+    connect::endpoint(TaskGroup::default()).connect_with_connector(connector).await.map_err(|error| error_chain(&error))
 }

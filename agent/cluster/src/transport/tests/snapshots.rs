@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use blixard_core::driver::Position;
+use blixard_core::driver::LogPosition;
 
 use super::rig::{Cluster, node};
 use crate::transport::*;
 
-const AT: Position = Position { index: 7, term: 2 };
+const AT: LogPosition = LogPosition { index: 7, term: 2 };
 
 /// Chunks `0`, `1`, …, each containing its own number. The chunk `broken` cannot be read.
 struct Numbers {
@@ -25,7 +25,7 @@ impl SnapshotRows for Numbers {
     }
 }
 
-async fn fetched(cluster: &Cluster, after: Vec<u8>, count: usize) -> Result<Vec<u8>, SnapshotError> {
+async fn fetched(cluster: &Cluster, after: Vec<u8>, count: usize) -> Result<Vec<u8>, SnapshotTransferError> {
     let mut chunks = cluster.nodes[1].transport.snapshot(node(0), AT, after).await?;
     let mut all = Vec::new();
     while all.len() < count {
@@ -46,7 +46,10 @@ async fn an_interrupted_snapshot_is_resumed() {
     let cluster = Cluster::pair().await;
     *cluster.nodes[0].recorder.rows.lock().unwrap() = Some(Arc::new(Numbers { count: 9, broken: Some(5) }));
     let broken = fetched(&cluster, Vec::new(), 9).await.unwrap_err();
-    assert!(matches!(&broken, SnapshotError::Broken { reason, .. } if reason.contains("the disk is gone")), "{broken}");
+    assert!(
+        matches!(&broken, SnapshotTransferError::Broken { reason, .. } if reason.contains("the disk is gone")),
+        "{broken}"
+    );
     *cluster.nodes[0].recorder.rows.lock().unwrap() = Some(Arc::new(Numbers { count: 9, broken: None }));
     assert_eq!(fetched(&cluster, vec![4], 4).await.unwrap(), [5, 6, 7, 8]);
 }
@@ -55,5 +58,5 @@ async fn an_interrupted_snapshot_is_resumed() {
 async fn an_unannounced_snapshot_cannot_be_fetched() {
     let cluster = Cluster::pair().await;
     let gone = fetched(&cluster, Vec::new(), 1).await.unwrap_err();
-    assert_eq!(gone, SnapshotError::Gone { from: node(0) });
+    assert_eq!(gone, SnapshotTransferError::Gone { from: node(0) });
 }

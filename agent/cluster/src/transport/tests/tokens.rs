@@ -32,7 +32,7 @@ async fn a_host_with_a_token_gets_a_certificate_and_the_cluster_only_the_secret_
     assert!(members.get(NodeId(9)).is_some());
     let shown = *cluster.nodes[0].recorder.credential.lock().unwrap();
     let JoinToken { id, secret, expires, .. } = &token;
-    assert_eq!(shown, Some(Credential::Token { id: *id, secret: secret.hash(), expires: *expires }));
+    assert_eq!(shown, Some(PresentedCredential::Token { id: *id, secret: secret.hash(), expires: *expires }));
 }
 
 #[tokio::test]
@@ -44,8 +44,9 @@ async fn the_secret_is_never_sent_to_a_server_with_another_ca_another_cluster_or
     let forged = Authority::create(id).unwrap();
     let error = redeem_at(node, &token(id, &forged)).await.unwrap_err();
     let JoinError::Hello { source, .. } = error else { panic!("{error}") };
-    let other =
-        |error: &ConnectError| matches!(error, ConnectError::OtherPeer { source: PeerError::OtherAuthority, .. });
+    let other = |error: &PeerConnectError| {
+        matches!(error, PeerConnectError::OtherPeer { source: PeerError::OtherAuthority, .. })
+    };
     assert!(matches!(&*source, HelloError::Connect(error) if other(error)), "{source}");
     let other = generate_cluster_id();
     let error = redeem_at(node, &token(other, &cluster.authority)).await.unwrap_err();

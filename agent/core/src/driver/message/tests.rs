@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot, SnapshotMetadata};
 
 use super::super::{
-    Driver, ELECTION_TICKS, LogStore, Membership, Position, Recovered, Role, Settings, Write,
+    Driver, DriverSettings, ELECTION_TICKS, LogPosition, LogStore, Membership, RaftRole, Recovered, WalWrite,
     announced_snapshot as announced_checkpoint,
 };
 use super::*;
@@ -20,7 +20,7 @@ impl LogStore for Disk {
     fn write(&mut self, _: &[Entry], _: Option<&HardState>) -> Result<(), ()> {
         Ok(())
     }
-    fn restart(&mut self, _: Position, _: &HardState) -> Result<(), ()> {
+    fn restart(&mut self, _: LogPosition, _: &HardState) -> Result<(), ()> {
         Ok(())
     }
 }
@@ -30,13 +30,13 @@ fn follower() -> Driver {
     let membership = Membership { voters: [11, 12, 13].map(RaftId).into(), learners: [14].map(RaftId).into() };
     let entries = vec![entry(6, 3), entry(7, 4), entry(8, 4), entry(9, 5)];
     let hard_state = HardState { term: 5, vote: 0, commit: 7 };
-    let base = Position { index: 5, term: 3 };
+    let base = LogPosition { index: 5, term: 3 };
     let recovered = Recovered { base, entries, hard_state, membership, applied: 5 };
-    Driver::new(Settings::new(RaftId(11), 0), recovered).unwrap()
+    Driver::new(DriverSettings::new(RaftId(11), 0), recovered).unwrap()
 }
 
 /// Drains the driver's batches and returns their writes.
-fn drain_writes(driver: &mut Driver) -> Vec<Write> {
+fn drain_writes(driver: &mut Driver) -> Vec<WalWrite> {
     let mut writes = Vec::new();
     while let Some(batch) = driver.next_batch() {
         writes.extend(batch.write);
@@ -48,7 +48,7 @@ fn drain_writes(driver: &mut Driver) -> Vec<Write> {
 }
 
 fn persist(driver: &mut Driver) {
-    let durable = Write::write_all(drain_writes(driver), &mut Disk).unwrap();
+    let durable = WalWrite::write_all(drain_writes(driver), &mut Disk).unwrap();
     if let Some(durable) = durable {
         driver.persisted(durable);
     }
@@ -57,18 +57,18 @@ fn persist(driver: &mut Driver) {
 fn candidate() -> Driver {
     let mut driver = follower();
     (0..2 * ELECTION_TICKS).for_each(|_| driver.tick());
-    assert_eq!((driver.soft_state().role, driver.term()), (Role::Candidate, 5));
+    assert_eq!((driver.soft_state().role, driver.term()), (RaftRole::Candidate, 5));
     persist(&mut driver);
     driver.step(Message { term: 6, from: 12, ..message(MessageType::MsgRequestPreVoteResponse) }).unwrap();
     persist(&mut driver);
-    assert_eq!((driver.soft_state().role, driver.term()), (Role::Candidate, 6));
+    assert_eq!((driver.soft_state().role, driver.term()), (RaftRole::Candidate, 6));
     driver
 }
 
 fn leader() -> Driver {
     let mut driver = candidate();
     driver.step(Message { term: 6, from: 12, ..message(MessageType::MsgRequestVoteResponse) }).unwrap();
-    assert_eq!((driver.soft_state().role, driver.term()), (Role::Leader, 6));
+    assert_eq!((driver.soft_state().role, driver.term()), (RaftRole::Leader, 6));
     persist(&mut driver);
     driver
 }
@@ -466,16 +466,16 @@ fn single_voter_does_not_campaign_before_its_log_is_persisted() {
     let membership = Membership { voters: [RaftId(11)].into(), learners: [RaftId(12)].into() };
     let hard_state = HardState { term: 5, ..HardState::default() };
     let recovered = Recovered { hard_state, membership, ..Recovered::default() };
-    let mut driver = Driver::new(Settings::new(RaftId(11), 0), recovered).unwrap();
+    let mut driver = Driver::new(DriverSettings::new(RaftId(11), 0), recovered).unwrap();
     let first = Message { entries: vec![entry(1, 5)], ..message(MessageType::MsgAppend) };
     driver.step(first).unwrap();
     // No batch has returned the entry yet.
     (0..2 * ELECTION_TICKS).for_each(|_| driver.tick());
     driver.campaign_if_sole_voter();
-    assert_eq!(driver.soft_state().role, Role::Follower);
+    assert_eq!(driver.soft_state().role, RaftRole::Follower);
     persist(&mut driver);
     (0..2 * ELECTION_TICKS).for_each(|_| driver.tick());
-    assert_eq!(driver.soft_state().role, Role::Leader);
+    assert_eq!(driver.soft_state().role, RaftRole::Leader);
 }
 
 proptest! {

@@ -7,7 +7,7 @@ use blixard_model::command::{Command, ManifestOrigin, Reply};
 use proptest::prelude::*;
 
 use super::super::*;
-use crate::driver::{Peer, PeerDisk, Role, SoftState};
+use crate::driver::{PeerDisk, PeerStatus, RaftRole, SoftState};
 use crate::state::tests::{Fixture, manifest};
 
 /// Maximum number of nodes that join.
@@ -132,7 +132,7 @@ impl Model {
 
     fn status(&self) -> DriverStatus {
         let Membership { voters, learners } = &self.servers;
-        let peer = |id: &RaftId| Peer {
+        let peer = |id: &RaftId| PeerStatus {
             id: *id,
             matched: 9,
             recently_active: !self.is_away(*id),
@@ -142,7 +142,7 @@ impl Model {
         };
         let peers = voters.union(learners).filter(|id| **id != self.leader).map(peer).collect();
         DriverStatus {
-            soft: SoftState { role: Role::Leader, leader: Some(self.leader) },
+            soft: SoftState { role: RaftRole::Leader, leader: Some(self.leader) },
             term: 1,
             commit: 9,
             applied: 9,

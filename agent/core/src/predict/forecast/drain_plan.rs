@@ -13,7 +13,7 @@ use blixard_model::types::{Availability, Hash, InstanceId, NodeId, VmName};
 
 use super::{Forecast, ForecastError, History, IDLE_STEPS_MS, Preemption};
 use crate::schedule::maintenance::migrations::{blocked_reason, live_mode, target_blocked_reason};
-use crate::schedule::{Budget, DrainWait, DrainWaits, Shortfall, awaited_vm, eviction_beyond_budget};
+use crate::schedule::{DisruptionBudgets, DrainWait, DrainWaits, Shortfall, awaited_vm, eviction_beyond_budget};
 use crate::state::{Placement, State};
 
 /// An operation that empties nodes.
@@ -52,7 +52,7 @@ impl Drain {
 
 pub struct DrainPlan {
     /// By drained node, and then by instance.
-    pub departures: Vec<Departure>,
+    pub departures: Vec<PlannedDeparture>,
     /// The VMs whose downtime the operator must accept for the operation to go as planned.
     pub down: BTreeSet<VmName>,
     /// The last hosts of a rolling reboot that takes too long to predict.
@@ -63,7 +63,7 @@ pub struct DrainPlan {
 
 /// An instance that has to leave its node.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Departure {
+pub struct PlannedDeparture {
     pub instance: InstanceId,
     /// The node whose drain causes the departure. It differs from `from` for the victim of a preemption.
     pub drained: NodeId,
@@ -76,7 +76,7 @@ pub struct Departure {
     pub shortfall: Option<Shortfall>,
 }
 
-impl Departure {
+impl PlannedDeparture {
     fn new(instance: InstanceId, drained: NodeId, from: NodeId, outcome: DrainOutcome) -> Self {
         Self { instance, drained, from, outcome, preempted_by: None, not_live: None, shortfall: None }
     }
@@ -167,7 +167,7 @@ struct Run<'a> {
     drain: &'a Drain,
     future: Forecast,
     down: BTreeSet<VmName>,
-    departures: Vec<Departure>,
+    departures: Vec<PlannedDeparture>,
     unplanned: Vec<NodeId>,
 }
 
@@ -280,7 +280,7 @@ impl Run<'_> {
         let clock = self.future.now.into();
         let eviction = eviction_beyond_budget(state, node, clock)?;
         let Command::Unplace { instance, .. } = &eviction else { return None };
-        let waiting = (instance.clone(), Budget::new(state, clock).check(instance).err()?);
+        let waiting = (instance.clone(), DisruptionBudgets::new(state, clock).check(instance).err()?);
         self.future.require(eviction).ok().map(|_| waiting)
     }
 
@@ -342,7 +342,7 @@ impl Run<'_> {
             let outcome = self.outcome(node, &id, &before);
             let not_live = self.why_not_live(&id, before, &outcome);
             let shortfall = shortfalls.get(&id).filter(|shortfall| !shortfall.is_temporary).cloned();
-            departures.push(Departure { not_live, shortfall, ..Departure::new(id, node, node, outcome) });
+            departures.push(PlannedDeparture { not_live, shortfall, ..PlannedDeparture::new(id, node, node, outcome) });
         }
         for Preemption { victim, node: from, by } in &self.future.history.preemptions {
             let outcome = match state.running_placement(victim) {
@@ -350,8 +350,8 @@ impl Run<'_> {
                 None => outcome_without_node(state, victim),
             };
             if departures.iter().all(|known| known.instance != *victim) {
-                let departure = Departure::new(victim.clone(), node, *from, outcome);
-                departures.push(Departure { preempted_by: Some(by.clone()), ..departure });
+                let departure = PlannedDeparture::new(victim.clone(), node, *from, outcome);
+                departures.push(PlannedDeparture { preempted_by: Some(by.clone()), ..departure });
             }
         }
         self.down.extend(departures.iter().filter(|one| one.outcome.is_down()).map(|one| one.instance.vm.clone()));
@@ -363,7 +363,7 @@ impl Run<'_> {
         for (instance, from) in arriving.into_iter().filter(|(id, _)| self.future.state.is_queued(id)) {
             self.down.insert(instance.vm.clone());
             let outcome = outcome_without_node(&self.future.state, &instance);
-            self.departures.push(Departure::new(instance, node, from, outcome));
+            self.departures.push(PlannedDeparture::new(instance, node, from, outcome));
         }
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_model::command::{Command, InstancePhase, VmReport, VolumeDirectory};
-use blixard_model::migration::{self, Mobility, Phase};
+use blixard_model::migration::{self, AttemptPhase, Mobility};
 use blixard_model::replication::{CopyReport, CopyState};
 use blixard_model::types::{Exit, InstanceId, NodeId, StorePath};
 
@@ -93,13 +93,13 @@ fn copy_report(state: &State, node: NodeId, id: &InstanceId) -> Option<Command> 
 fn migration_report(state: &State, node: NodeId, id: &InstanceId) -> Option<Command> {
     let migration = state.migration(id)?;
     let (from, report) = match migration.phase {
-        Phase::Checking => {
-            (migration.from, migration::Report::Checked(state.running_placement(id)?.unit.runner.clone()))
+        AttemptPhase::Checking => {
+            (migration.from, migration::MigrationReport::Checked(state.running_placement(id)?.unit.runner.clone()))
         }
-        Phase::Preparing => (migration.to, migration::Report::Ready),
-        Phase::Copying => (migration.to, migration::Report::Received),
-        Phase::Activating => (migration.to, migration::Report::Activated { pause_ms: None }),
-        Phase::Aborting => (migration.from, migration::Report::Released),
+        AttemptPhase::Preparing => (migration.to, migration::MigrationReport::Ready),
+        AttemptPhase::Copying => (migration.to, migration::MigrationReport::Received),
+        AttemptPhase::Activating => (migration.to, migration::MigrationReport::Activated { pause_ms: None }),
+        AttemptPhase::Aborting => (migration.from, migration::MigrationReport::Released),
     };
     (from == node).then(|| Command::ReportMigration { node, instance: id.clone(), attempt: migration.attempt, report })
 }

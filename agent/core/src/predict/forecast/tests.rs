@@ -198,5 +198,5 @@ fn the_plan_for_a_dead_host_has_the_instance_that_was_to_restart_there() {
     let drain =
         Drain { kind: DrainKind::ConfirmDead(NodeId(node)), volumes: DrainedVolumes::Abandon, live: <_>::default() };
     let departures = drain_plan(&fixture.forecast(), &drain).unwrap().departures;
-    assert!(matches!(departures[..], [Departure { outcome: DrainOutcome::Moves(_), .. }]));
+    assert!(matches!(departures[..], [PlannedDeparture { outcome: DrainOutcome::Moves(_), .. }]));
 }

@@ -10,10 +10,10 @@ use blixard_model::command::Command;
 use blixard_model::refusal::Refusal;
 use blixard_model::types::{InstanceId, VmName};
 
-use super::budget::{Budget, Shortfall};
-use crate::schedule::placement::neighbours::{Neighbours, Role, Tentative};
+use super::budget::{DisruptionBudgets, Shortfall};
+use crate::schedule::placement::neighbours::{Neighbours, PlacementRole, Tentative};
 use crate::schedule::placement::unfit::check_constraints;
-use crate::schedule::{Capacity, Clock, PlacementChange};
+use crate::schedule::{Capacity, LeaderClock, PlacementChange};
 use crate::state::State;
 
 /// The log indexes of the leader's unapplied entries that change what may be stopped.
@@ -89,7 +89,7 @@ fn checked_vm(command: &Command) -> Option<&VmName> {
 ///
 /// # Errors
 /// The stop would exceed the disruption budget, or the instance could not start again.
-pub fn check_request(state: &State, command: &Command, clock: Clock) -> Result<(), Refusal> {
+pub fn check_request(state: &State, command: &Command, clock: LeaderClock) -> Result<(), Refusal> {
     let (Command::Move { instance, force: false, .. } | Command::Restart { instance, force: false }) = command else {
         return Ok(());
     };
@@ -98,7 +98,7 @@ pub fn check_request(state: &State, command: &Command, clock: Clock) -> Result<(
     if would_stay_down(state, &instance, is_restart) {
         return Err(Refusal::WouldStayDown { instance });
     }
-    Budget::new(state, clock).check(&instance).map_err(|shortfall| {
+    DisruptionBudgets::new(state, clock).check(&instance).map_err(|shortfall| {
         let Shortfall { ready, min_available, awaited, is_temporary } = shortfall;
         if is_temporary {
             Refusal::ReplicaWarmingUp { instance, awaited }
@@ -122,7 +122,7 @@ fn would_stay_down(state: &State, id: &InstanceId, is_restart: bool) -> bool {
             .is_some_and(|node| check_constraints(node, &spec.constraints(), &mut Err).is_ok()),
     };
     let neighbours = Neighbours::of(state, &Tentative::default(), id);
-    let role = if state.required_node(id, &spec).is_some() { Role::Bound } else { Role::Free };
+    let role = if state.required_node(id, &spec).is_some() { PlacementRole::Bound } else { PlacementRole::Free };
     let runner = spec.runners.get(usize::from(id.replica));
     let has_runner = runner.is_none_or(|runner| !state.hosts_without(runner).contains(&placement.node));
     let fits_here = fits_here && has_runner && neighbours.allows(placement.node, role);

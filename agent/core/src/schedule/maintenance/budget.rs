@@ -1,6 +1,6 @@
 //! The disruption budget: whether an instance may be stopped voluntarily now.
 //!
-//! Updates, rollbacks, drains, reboots, moves and restarts all call [`Budget::check`] at the moment of the stop.
+//! Updates, rollbacks, drains, reboots, moves and restarts all call [`DisruptionBudgets::check`] at the moment of the stop.
 //!
 //! * A replica that is down may always be stopped.
 //! * Any other replica may be stopped only if at least `minAvailable` of the others are ready.
@@ -13,7 +13,7 @@ use blixard_model::health::Health;
 use blixard_model::manifest::VmSpec;
 use blixard_model::types::{Failover, InstanceId, NodeId, Timestamp, VmName};
 
-use crate::schedule::Clock;
+use crate::schedule::LeaderClock;
 use crate::state::{Instance, Placement, State};
 
 /// How long a guest is assumed to keep serving while its host applies a change that needs no restart.
@@ -23,7 +23,7 @@ const REPORT_TIMEOUT_MS: u64 = 10 * 1000;
 
 /// Whether a replica counts towards its VM's `minAvailable`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Readiness {
+pub enum ReplicaReadiness {
     /// Unplaced, starting, unready, paused, exited, stopping, or on an unreachable host.
     Down,
     /// Running, but not yet for `minHealthySeconds`.
@@ -33,21 +33,21 @@ pub enum Readiness {
 
 /// Returns the readiness of an instance. `declared` is its VM's newest spec.
 #[must_use]
-pub fn readiness(state: &State, id: &InstanceId, declared: &VmSpec, clock: Clock) -> Readiness {
-    let Some(placement) = state.observed_placement(id) else { return Readiness::Down };
+pub fn readiness(state: &State, id: &InstanceId, declared: &VmSpec, clock: LeaderClock) -> ReplicaReadiness {
+    let Some(placement) = state.observed_placement(id) else { return ReplicaReadiness::Down };
     let min_healthy_ms = running_spec(state, id, placement, declared).min_healthy_ms();
     match placement.health() {
-        Health::Ready if has_run_for(state, placement, min_healthy_ms, clock) => Readiness::Ready,
-        Health::Ready => Readiness::WarmingUp,
+        Health::Ready if has_run_for(state, placement, min_healthy_ms, clock) => ReplicaReadiness::Ready,
+        Health::Ready => ReplicaReadiness::WarmingUp,
         Health::Reconfiguring if clock.least_elapsed_ms(placement.placed_at) < IN_PLACE_TIMEOUT_MS => {
-            Readiness::WarmingUp
+            ReplicaReadiness::WarmingUp
         }
-        _ => Readiness::Down,
+        _ => ReplicaReadiness::Down,
     }
 }
 
 /// Returns whether an instance that was reported as running has certainly been running for `least_ms`.
-fn has_run_for(state: &State, placement: &Placement, least_ms: u64, clock: Clock) -> bool {
+fn has_run_for(state: &State, placement: &Placement, least_ms: u64, clock: LeaderClock) -> bool {
     // A host that returns is reachable before it has reported which of its instances have stopped.
     let is_confirmed = |(returned, least_ms): (Timestamp, u64)| {
         clock.elapsed_ms(returned) > clock.elapsed_ms(placement.phase_since)
@@ -80,9 +80,9 @@ pub struct Shortfall {
 
 /// The budgets of all VMs in one state. Stops that are granted but not yet applied count as applied.
 #[derive(Clone)]
-pub struct Budget<'a> {
+pub struct DisruptionBudgets<'a> {
     state: &'a State,
-    clock: Clock,
+    clock: LeaderClock,
     vms: BTreeMap<VmName, Tally>,
     is_unlimited: bool,
 }
@@ -98,13 +98,13 @@ struct Tally {
     down: BTreeSet<u16>,
 }
 
-impl<'a> Budget<'a> {
-    pub fn new(state: &'a State, clock: Clock) -> Self {
+impl<'a> DisruptionBudgets<'a> {
+    pub fn new(state: &'a State, clock: LeaderClock) -> Self {
         Self { state, clock, vms: BTreeMap::new(), is_unlimited: false }
     }
 
     /// Returns a budget that allows every stop, for a prediction of what follows a wait.
-    pub(crate) fn unlimited(state: &'a State, clock: Clock) -> Self {
+    pub(crate) fn unlimited(state: &'a State, clock: LeaderClock) -> Self {
         Self { is_unlimited: true, ..Self::new(state, clock) }
     }
 
@@ -196,7 +196,7 @@ impl<'a> Budget<'a> {
 }
 
 impl Tally {
-    fn of(state: &State, name: &VmName, clock: Clock) -> Self {
+    fn of(state: &State, name: &VmName, clock: LeaderClock) -> Self {
         let Some(vm) = state.vm(name) else { return Self::default() };
         // A VM that is rolled back, or waits to drop its root volume, runs only the replicas that its previous spec has.
         let target = match state.rollout(name) {
@@ -212,9 +212,9 @@ impl Tally {
         for id in counted {
             let replicas = match readiness(state, &id, &vm.spec, clock) {
                 _ if unplugged.contains(&&id) => &mut tally.down,
-                Readiness::Ready => &mut tally.ready,
-                Readiness::WarmingUp => &mut tally.warming_up,
-                Readiness::Down => &mut tally.down,
+                ReplicaReadiness::Ready => &mut tally.ready,
+                ReplicaReadiness::WarmingUp => &mut tally.warming_up,
+                ReplicaReadiness::Down => &mut tally.down,
             };
             replicas.insert(id.replica);
         }

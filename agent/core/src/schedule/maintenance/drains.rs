@@ -14,12 +14,12 @@ use blixard_model::command::{Command, Downtime, InstancePhase};
 use blixard_model::migration::BlockedReason;
 use blixard_model::types::{InstanceId, NodeId, VmName};
 
-use super::budget::{Budget, Shortfall};
-use super::migrations::{self, Departure};
+use super::budget::{DisruptionBudgets, Shortfall};
+use super::migrations::{self, DrainMethod};
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::{anchors, desired_instances};
 use crate::schedule::placement::{standbys, start_order, unfit_standbys};
-use crate::schedule::{Clock, stop_for};
+use crate::schedule::{LeaderClock, stop_for};
 use crate::state::{Instance, Placement, State};
 
 /// How long a replica may take to start while the instances that wait for it keep their room.
@@ -48,9 +48,9 @@ pub enum DrainWait {
 /// Returns the next eviction from `node`, if one is allowed now.
 pub(crate) fn next_eviction(
     search: &mut Search<'_>,
-    budget: &mut Budget<'_>,
+    budget: &mut DisruptionBudgets<'_>,
     node: NodeId,
-    clock: Clock,
+    clock: LeaderClock,
 ) -> Option<Command> {
     let state = search.state;
     let mut placed: Vec<_> = state.placed_on(node).filter_map(|id| Some((id, state.placement(id)?))).collect();
@@ -83,9 +83,9 @@ pub(crate) fn next_eviction(
 /// Returns the first of the `placed` instances that may leave now, and how it leaves.
 fn choose_eviction<'a>(
     search: &mut Search<'_>,
-    budget: &mut Budget<'_>,
+    budget: &mut DisruptionBudgets<'_>,
     placed: Vec<(&'a InstanceId, &'a Placement)>,
-    clock: Clock,
+    clock: LeaderClock,
 ) -> Option<(&'a InstanceId, &'a Placement, Eviction)> {
     let mut last_resort = None;
     let mut is_room_kept = false;
@@ -108,7 +108,7 @@ fn choose_eviction<'a>(
 }
 
 /// Returns whether an instance waits only for the migration of another, or for one that is starting.
-fn is_brief(state: &State, id: &InstanceId, wait: &DrainWait, clock: Clock) -> bool {
+fn is_brief(state: &State, id: &InstanceId, wait: &DrainWait, clock: LeaderClock) -> bool {
     let is_starting = |other: &InstanceId| {
         state.running_placement(other).is_some_and(|placement| {
             matches!(placement.phase, InstancePhase::Starting | InstancePhase::Running)
@@ -124,8 +124,8 @@ fn is_brief(state: &State, id: &InstanceId, wait: &DrainWait, clock: Clock) -> b
 }
 
 /// Returns the eviction from `node` that would be next if the disruption budget allowed it.
-pub(crate) fn eviction_beyond_budget(state: &State, node: NodeId, clock: Clock) -> Option<Command> {
-    next_eviction(&mut Search::new(state), &mut Budget::unlimited(state, clock), node, clock)
+pub(crate) fn eviction_beyond_budget(state: &State, node: NodeId, clock: LeaderClock) -> Option<Command> {
+    next_eviction(&mut Search::new(state), &mut DisruptionBudgets::unlimited(state, clock), node, clock)
 }
 
 /// How an instance leaves its node.
@@ -138,19 +138,19 @@ enum Eviction {
 /// Checks whether an instance may be evicted now, and reserves its capacity on another node.
 fn check(
     search: &mut Search<'_>,
-    budget: &mut Budget<'_>,
+    budget: &mut DisruptionBudgets<'_>,
     id: &InstanceId,
     placement: &Placement,
-    clock: Clock,
+    clock: LeaderClock,
 ) -> Result<Eviction, DrainWait> {
     let state = search.state;
     if state.runs_everywhere(&id.vm) && state.placed_on(placement.node).any(|other| !state.runs_everywhere(&other.vm)) {
         return Err(DrainWait::Others);
     }
     let verdict = match migrations::departure(search, id, placement, clock) {
-        Departure::Migrate(target) => Ok(Eviction::Migrate(target)),
-        Departure::Wait(wait) => Err(wait),
-        Departure::Restart => check_stop(search, budget, id, placement, clock).map(Eviction::Stop),
+        DrainMethod::Migrate(target) => Ok(Eviction::Migrate(target)),
+        DrainMethod::Wait(wait) => Err(wait),
+        DrainMethod::Restart => check_stop(search, budget, id, placement, clock).map(Eviction::Stop),
     };
     verdict.map_err(|wait| match (&wait, awaited_anchor(state, id, placement.node)) {
         (DrainWait::NoHost | DrainWait::NotLive(BlockedReason::NoTarget), Some(anchor)) => {
@@ -171,10 +171,10 @@ fn awaited_anchor<'a>(state: &'a State, id: &InstanceId, node: NodeId) -> Option
 /// Checks whether an instance may stop now. Returns the node that is reserved for it, if it gets one.
 fn check_stop(
     search: &mut Search<'_>,
-    budget: &mut Budget<'_>,
+    budget: &mut DisruptionBudgets<'_>,
     id: &InstanceId,
     placement: &Placement,
-    clock: Clock,
+    clock: LeaderClock,
 ) -> Result<Option<NodeId>, DrainWait> {
     budget.check(id).map_err(DrainWait::Budget)?;
     if placement.is_finished() {
@@ -214,19 +214,19 @@ fn awaits_copy(search: &mut Search<'_>, id: &InstanceId, placement: &Placement) 
 /// Explains why instances stay on draining nodes. It examines each VM only once.
 pub struct DrainWaits<'a> {
     state: &'a State,
-    clock: Clock,
-    budget: Budget<'a>,
+    clock: LeaderClock,
+    budget: DisruptionBudgets<'a>,
     search: Option<Search<'a>>,
 }
 
 impl<'a> DrainWaits<'a> {
-    pub fn new(state: &'a State, clock: Clock) -> Self {
-        Self { state, clock, budget: Budget::new(state, clock), search: None }
+    pub fn new(state: &'a State, clock: LeaderClock) -> Self {
+        Self { state, clock, budget: DisruptionBudgets::new(state, clock), search: None }
     }
 
     /// Like [`Self::new`], for the reasons that would remain if the disruption budget allowed every stop.
-    pub(crate) fn beyond_budget(state: &'a State, clock: Clock) -> Self {
-        Self { budget: Budget::unlimited(state, clock), ..Self::new(state, clock) }
+    pub(crate) fn beyond_budget(state: &'a State, clock: LeaderClock) -> Self {
+        Self { budget: DisruptionBudgets::unlimited(state, clock), ..Self::new(state, clock) }
     }
 
     /// Returns why an instance cannot be evicted from its node now, or `None` if it can or need not be.

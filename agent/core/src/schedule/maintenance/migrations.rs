@@ -6,14 +6,16 @@
 use blixard_model::command::{Command, Downtime};
 use blixard_model::health::Health;
 use blixard_model::manifest::LiveMode;
-use blixard_model::migration::{BlockedReason, Decision, Failure, Migration, Mobility, Outcome, Phase};
+use blixard_model::migration::{
+    AttemptPhase, BlockedReason, Migration, MigrationDecision, MigrationFailure, MigrationOutcome, Mobility,
+};
 use blixard_model::replication::CopyState;
 use blixard_model::types::{Hypervisor, InstanceId, NodeId};
 
 use super::drains::DrainWait;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::standbys::moves_for_drain;
-use crate::schedule::{Clock, JobProgress};
+use crate::schedule::{JobProgress, LeaderClock};
 use crate::state::{Placement, State};
 
 /// The number of failed migrations after which a drain restarts the instance instead, unless it must be live.
@@ -47,7 +49,11 @@ pub fn blocked_reason(state: &State, id: &InstanceId) -> Option<BlockedReason> {
             BlockedReason::UpdatePending
         }
         _ if state.standby(id).is_some_and(|standby| standby.copy == CopyState::Precopied) => BlockedReason::Unmirrored,
-        _ if matches!(state.last_migration(id), Some(Outcome::Failed { failure: Failure::Unsupported(_), .. })) => {
+        _ if matches!(
+            state.last_migration(id),
+            Some(MigrationOutcome::Failed { failure: MigrationFailure::Unsupported(_), .. })
+        ) =>
+        {
             BlockedReason::Failed
         }
         _ => return None,
@@ -87,50 +93,55 @@ pub fn live_mode(state: &State, id: &InstanceId, requested: LiveMode) -> LiveMod
 }
 
 /// How an instance leaves a node that is being drained.
-pub(crate) enum Departure {
+pub(crate) enum DrainMethod {
     Migrate(NodeId),
     Wait(DrainWait),
     Restart,
 }
 
 /// Returns how an instance leaves its draining node. A migration's target is reserved.
-pub(crate) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Placement, clock: Clock) -> Departure {
+pub(crate) fn departure(
+    search: &mut Search<'_>,
+    id: &InstanceId,
+    placement: &Placement,
+    clock: LeaderClock,
+) -> DrainMethod {
     let state = search.state;
     if state.is_migrating(id) {
-        return Departure::Wait(DrainWait::Migration);
+        return DrainMethod::Wait(DrainWait::Migration);
     }
 
     // A host that is shutting down stops the instance in any case, so it cannot insist on a live migration.
     let is_shutdown = *state.accepted_downtime(Some(placement.node)) == Downtime::All;
     let insists = match live_mode(state, id, state.drain_live_mode(placement.node)) {
-        LiveMode::Never => return Departure::Restart,
-        _ if state.runs_everywhere(&id.vm) => return Departure::Restart,
+        LiveMode::Never => return DrainMethod::Restart,
+        _ if state.runs_everywhere(&id.vm) => return DrainMethod::Restart,
         mode => mode == LiveMode::Always && !is_shutdown,
     };
     let blocked = |reason| match reason {
-        BlockedReason::NotRunning => Departure::Restart,
-        reason if insists => Departure::Wait(DrainWait::NotLive(reason)),
-        _ => Departure::Restart,
+        BlockedReason::NotRunning => DrainMethod::Restart,
+        reason if insists => DrainMethod::Wait(DrainWait::NotLive(reason)),
+        _ => DrainMethod::Restart,
     };
 
     if is_about_to_report(state, id, placement, clock) {
-        return Departure::Wait(DrainWait::Migration);
+        return DrainMethod::Wait(DrainWait::Migration);
     }
     if let Some(reason) = blocked_reason(state, id) {
         return blocked(reason);
     }
 
-    if let Some(Outcome::Failed { failure, count: count @ 1.., at }) = state.last_migration(id) {
+    if let Some(MigrationOutcome::Failed { failure, count: count @ 1.., at }) = state.last_migration(id) {
         let is_waiting = clock.elapsed_ms(*at) < (u64::from(*count) * RETRY_DELAY_MS).min(MAX_RETRY_DELAY_MS);
         if failure.is_permanent() || (*count >= MAX_FAILURES && (is_waiting || !insists)) {
             return blocked(BlockedReason::Failed);
         } else if is_waiting {
-            return Departure::Wait(DrainWait::Migration);
+            return DrainMethod::Wait(DrainWait::Migration);
         }
     }
 
     if is_busy(search, placement.node) {
-        return Departure::Wait(DrainWait::Migration);
+        return DrainMethod::Wait(DrainWait::Migration);
     }
 
     let copy = state.standby(id).map(|standby| standby.copy);
@@ -139,23 +150,23 @@ pub(crate) fn departure(search: &mut Search<'_>, id: &InstanceId, placement: &Pl
         return match copy {
             _ if !is_copied => blocked(BlockedReason::LocalVolumes),
             // The rules for a restart also wait for the copy, unless there will be none.
-            None | Some(CopyState::OutOfSync) if !insists => Departure::Restart,
-            _ => Departure::Wait(DrainWait::Copy),
+            None | Some(CopyState::OutOfSync) if !insists => DrainMethod::Restart,
+            _ => DrainMethod::Wait(DrainWait::Copy),
         };
     }
 
     match search.for_migration(id, placement) {
         Ok(node) if is_busy(search, node) => {
             search.expect_on(id, node);
-            Departure::Wait(DrainWait::Migration)
+            DrainMethod::Wait(DrainWait::Migration)
         }
-        Ok(node) => Departure::Migrate(node),
+        Ok(node) => DrainMethod::Migrate(node),
         Err(reason) => blocked(reason),
     }
 }
 
 /// Returns whether an instance's host is examining or applying a change that may leave the guest able to migrate.
-fn is_about_to_report(state: &State, id: &InstanceId, placement: &Placement, clock: Clock) -> bool {
+fn is_about_to_report(state: &State, id: &InstanceId, placement: &Placement, clock: LeaderClock) -> bool {
     let since = if placement.health() == Health::Reconfiguring && placement.constraints.hypervisor == Hypervisor::Qemu {
         Some(placement.placed_at)
     } else {
@@ -174,7 +185,7 @@ fn is_busy(search: &Search<'_>, node: NodeId) -> bool {
 pub(crate) fn start(search: &mut Search<'_>, id: &InstanceId, placement: &Placement, to: NodeId) -> Command {
     search.migrating.extend([placement.node, to]);
     search.expect_on(id, to);
-    let decision = Decision::Start { generation: placement.unit.generation, to };
+    let decision = MigrationDecision::Start { generation: placement.unit.generation, to };
     Command::DecideMigration { instance: id.clone(), decision }
 }
 
@@ -182,30 +193,31 @@ pub(crate) fn start(search: &mut Search<'_>, id: &InstanceId, placement: &Placem
 pub(crate) fn decide(
     search: &mut Search<'_>,
     id: &InstanceId,
-    clock: Clock,
+    clock: LeaderClock,
     jobs: Option<&[JobProgress]>,
 ) -> Option<Command> {
     let state = search.state;
     search.examined += state.scheduling_surcharge(&id.vm);
-    let abort = |failure| Command::DecideMigration { instance: id.clone(), decision: Decision::Abort(failure) };
+    let abort =
+        |failure| Command::DecideMigration { instance: id.clone(), decision: MigrationDecision::Abort(failure) };
     if let Some(migration) = state.migration(id) {
         return migration.phase.is_undecided().then(|| failure(state, id, migration, clock, jobs))?.map(abort);
     }
     let to = state.migration_request(id)?.to;
     let placement = state.running_placement(id)?;
     if let Some(reason) = blocked_reason(state, id).or_else(|| target_blocked_reason(state, placement, to)) {
-        return Some(abort(Failure::Blocked(reason)));
+        return Some(abort(MigrationFailure::Blocked(reason)));
     }
     if placement.request.disk_mib > 0 {
         // The standby's own rules decide how long a copy may take.
         match state.standby(id).filter(|standby| standby.node == to && standby.handover.is_some()) {
-            None => return Some(abort(Failure::TargetUnavailable)),
+            None => return Some(abort(MigrationFailure::TargetUnavailable)),
             Some(standby) if standby.copy != CopyState::InSync => return None,
             Some(_) => {}
         }
     }
     if !search.fits_for_migration(id, placement, to) {
-        return Some(abort(Failure::TargetUnavailable));
+        return Some(abort(MigrationFailure::TargetUnavailable));
     }
     (!is_busy(search, placement.node) && !is_busy(search, to)).then(|| {
         search.take_for_migration(id, placement, to);
@@ -218,28 +230,28 @@ fn failure(
     state: &State,
     id: &InstanceId,
     migration: &Migration,
-    clock: Clock,
+    clock: LeaderClock,
     jobs: Option<&[JobProgress]>,
-) -> Option<Failure> {
+) -> Option<MigrationFailure> {
     let is_drained = state.is_evacuating(migration.from)
         && live_mode(state, id, state.drain_live_mode(migration.from)) != LiveMode::Never;
     let timeout_ms = match migration.phase {
-        Phase::Preparing => PREPARE_TIMEOUT_MS,
+        AttemptPhase::Preparing => PREPARE_TIMEOUT_MS,
         // The source enforces the timeout itself, if it can.
-        Phase::Copying => u64::from(migration.policy.timeout_seconds()) * 1000 + STEP_TIMEOUT_MS,
+        AttemptPhase::Copying => u64::from(migration.policy.timeout_seconds()) * 1000 + STEP_TIMEOUT_MS,
         _ => STEP_TIMEOUT_MS,
     };
     if !is_drained && state.migration_request(id).is_none() {
-        return Some(Failure::Cancelled);
+        return Some(MigrationFailure::Cancelled);
     }
     if !state.is_alive(migration.from) {
-        return Some(Failure::Stopped);
+        return Some(MigrationFailure::Stopped);
     }
     // The source waits for a job that uses the volumes, and only then starts its own timeout.
-    let may_await_job = migration.phase == Phase::Copying
+    let may_await_job = migration.phase == AttemptPhase::Copying
         && jobs.is_some_and(|jobs| jobs.iter().any(|job| job.instance == *id && job.idle_ms < timeout_ms));
     let is_overdue = !may_await_job && clock.least_elapsed_ms(migration.phase_since) >= timeout_ms;
-    state.handover_failure(id, migration).or(is_overdue.then_some(Failure::TimedOut))
+    state.handover_failure(id, migration).or(is_overdue.then_some(MigrationFailure::TimedOut))
 }
 
 #[cfg(test)]

@@ -7,9 +7,9 @@
 use blixard_model::command::{Command, Downtime};
 use blixard_model::types::{Availability, InstanceId, NodeId};
 
-use super::budget::{Readiness, readiness};
+use super::budget::{ReplicaReadiness, readiness};
 use crate::membership::is_working_server;
-use crate::schedule::Clock;
+use crate::schedule::LeaderClock;
 use crate::state::{Node, State};
 
 /// Timeout from a host's reboot decision until it has booted, including its drain. It starts again after each
@@ -41,14 +41,14 @@ pub fn next(
     state: &State,
     leader: NodeId,
     is_caught_up: impl Fn(NodeId) -> bool,
-    clock: impl Into<Clock>,
+    clock: impl Into<LeaderClock>,
 ) -> Option<Command> {
     step(state, Some(leader), is_caught_up, clock.into())?.ok()
 }
 
 /// Returns what the rolling reboot is waiting for. `lagging` has the servers that the leader reports as such.
 #[must_use]
-pub fn wait(state: &State, lagging: &[NodeId], clock: Clock) -> Option<RebootWait> {
+pub fn wait(state: &State, lagging: &[NodeId], clock: LeaderClock) -> Option<RebootWait> {
     step(state, None, |server| is_working_server(state, lagging, server), clock)?.err()
 }
 
@@ -57,7 +57,7 @@ fn step(
     state: &State,
     leader: Option<NodeId>,
     is_caught_up: impl Fn(NodeId) -> bool,
-    clock: Clock,
+    clock: LeaderClock,
 ) -> Option<Result<Command, RebootWait>> {
     let reboots = state.rolling_reboot()?;
     if reboots.halted.is_some() || state.shutdown().is_some() {
@@ -151,7 +151,7 @@ fn node_without_lease(state: &State) -> Option<NodeId> {
 }
 
 /// Returns an instance that should be running and is not ready.
-fn unready_instance(state: &State, clock: Clock) -> Option<&InstanceId> {
+fn unready_instance(state: &State, clock: LeaderClock) -> Option<&InstanceId> {
     let mut vm = None;
     let unready = state.instances().iter().find(|(id, instance)| {
         if id.replica == 0 {
@@ -163,7 +163,7 @@ fn unready_instance(state: &State, clock: Clock) -> Option<&InstanceId> {
             !has_finished
                 && !state.is_withheld(id)
                 && !state.is_spare(id)
-                && readiness(state, id, &vm.spec, clock) != Readiness::Ready
+                && readiness(state, id, &vm.spec, clock) != ReplicaReadiness::Ready
         })
     });
     unready.map(|(id, _)| id)

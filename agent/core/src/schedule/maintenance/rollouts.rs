@@ -10,9 +10,9 @@ use blixard_model::command::{Command, RolloutStep};
 use blixard_model::manifest::VmSpec;
 use blixard_model::types::{InstanceId, NodeId, StorePath, VmName};
 
-use super::budget::{Budget, Readiness, Shortfall, readiness};
+use super::budget::{DisruptionBudgets, ReplicaReadiness, Shortfall, readiness};
 use crate::schedule::policy::reports;
-use crate::schedule::{Capacity, Clock, JobProgress, PlacementChange, may_change, stop_for};
+use crate::schedule::{Capacity, JobProgress, LeaderClock, PlacementChange, may_change, stop_for};
 use crate::state::{Instance, Placement, ReplicaPhase, Rollout, RolloutPhase, State, UpdateStart};
 
 mod failure;
@@ -46,7 +46,7 @@ pub enum RolloutWait {
 
 /// Returns what an active rollout is waiting for, or `None` if its next step is due.
 #[must_use]
-pub fn rollout_wait(state: &State, capacity: &Capacity, name: &VmName, clock: Clock) -> Option<RolloutWait> {
+pub fn rollout_wait(state: &State, capacity: &Capacity, name: &VmName, clock: LeaderClock) -> Option<RolloutWait> {
     let rollout = state.rollout(name).filter(|rollout| !rollout.is_idle())?;
     Rollouts::new(state, clock, None).next(capacity, name, rollout).err()
 }
@@ -54,7 +54,7 @@ pub fn rollout_wait(state: &State, capacity: &Capacity, name: &VmName, clock: Cl
 /// Decides the rollout steps of one slice.
 pub(crate) struct Rollouts<'a> {
     state: &'a State,
-    clock: Clock,
+    clock: LeaderClock,
     /// `None` in a status or a plan, which therefore never expect an instance with volumes to time out.
     jobs: Option<Vec<JobProgress>>,
     per_host: usize,
@@ -91,7 +91,7 @@ enum Progress {
 }
 
 impl<'a> Rollouts<'a> {
-    pub fn new(state: &'a State, clock: Clock, jobs: Option<Vec<JobProgress>>) -> Self {
+    pub fn new(state: &'a State, clock: LeaderClock, jobs: Option<Vec<JobProgress>>) -> Self {
         Self { state, clock, jobs, per_host: state.settings().updates_per_host.0.into(), nodes: BTreeMap::new() }
     }
 
@@ -119,7 +119,7 @@ impl<'a> Rollouts<'a> {
         }
 
         // This budget only selects replicas. The scheduler checks again when it stops one.
-        let mut budget = Budget::new(state, self.clock);
+        let mut budget = DisruptionBudgets::new(state, self.clock);
         let mut remaining = Remaining { is_proven: rollout.phase == RolloutPhase::RollingBack, ..Remaining::default() };
         for (id, instance) in declared_replicas(state, name, &vm.spec) {
             if state.is_withheld(id) {
@@ -149,7 +149,7 @@ impl<'a> Rollouts<'a> {
     fn progress(
         &self,
         capacity: &Capacity,
-        budget: &mut Budget<'_>,
+        budget: &mut DisruptionBudgets<'_>,
         id: &InstanceId,
         instance: &Instance,
         declared: &VmSpec,
@@ -182,7 +182,11 @@ impl<'a> Rollouts<'a> {
     }
 
     /// Returns the step that selects the next replica, or that ends the rollout.
-    fn select(&mut self, budget: &mut Budget<'_>, remaining: Remaining<'_>) -> Result<RolloutStep, RolloutWait> {
+    fn select(
+        &mut self,
+        budget: &mut DisruptionBudgets<'_>,
+        remaining: Remaining<'_>,
+    ) -> Result<RolloutStep, RolloutWait> {
         let Remaining { mut pending, active, mut stalled, is_proven } = remaining;
         if is_proven || active.is_none() {
             pending.sort_by_cached_key(|(id, _)| !budget.is_down(id));
@@ -203,7 +207,7 @@ impl<'a> Rollouts<'a> {
     /// Returns why a selected replica cannot make progress. If it has yet to stop, it takes its share of `budget`.
     fn stall(
         &self,
-        budget: &mut Budget<'_>,
+        budget: &mut DisruptionBudgets<'_>,
         id: &InstanceId,
         instance: &Instance,
         target: &VmSpec,
@@ -266,7 +270,7 @@ impl<'a> Rollouts<'a> {
         }
         let has_finished = placement.is_finished() && !placement.stopping;
         placement.matches_spec(id, target)
-            && (has_finished || readiness(self.state, id, declared, self.clock) == Readiness::Ready)
+            && (has_finished || readiness(self.state, id, declared, self.clock) == ReplicaReadiness::Ready)
     }
 }
 

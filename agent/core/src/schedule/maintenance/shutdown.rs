@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_model::command::{Command, ShutdownStep};
-use blixard_model::service::floating::Decision;
+use blixard_model::service::floating::FloatingDecision;
 use blixard_model::types::{InstanceId, NodeId, Timestamp, VmName};
 
-use crate::schedule::Clock;
+use crate::schedule::LeaderClock;
 use crate::state::{EpochPhase, Shutdown, ShutdownPhase, State};
 
 /// How long after the first host's boot the instances wait for the other hosts.
@@ -20,7 +20,7 @@ const MAX_STOPS: usize = 1000;
 
 /// Returns the next decision about the cluster's shutdown, if one is due.
 #[must_use]
-pub fn next(state: &State, clock: Clock) -> Option<Command> {
+pub fn next(state: &State, clock: LeaderClock) -> Option<Command> {
     let shutdown = state.shutdown()?;
     let step = match shutdown.phase {
         ShutdownPhase::Stopping => {
@@ -30,7 +30,7 @@ pub fn next(state: &State, clock: Clock) -> Option<Command> {
             // A floating address would otherwise wait for its holder to boot again.
             if step == Some(ShutdownStep::PowerOff) && has_time && held.peek().is_some() {
                 let (&address, holder) = held.find(|(_, holder)| !holder.is_releasing)?;
-                return Some(Command::DecideFloating { address, decision: Decision::Release(holder.attempt) });
+                return Some(Command::DecideFloating { address, decision: FloatingDecision::Release(holder.attempt) });
             }
             step
         }
@@ -40,7 +40,7 @@ pub fn next(state: &State, clock: Clock) -> Option<Command> {
     step.map(|step| Command::StepShutdown { began: shutdown.began, step })
 }
 
-fn stop(state: &State, shutdown: &Shutdown, clock: Clock) -> Option<ShutdownStep> {
+fn stop(state: &State, shutdown: &Shutdown, clock: LeaderClock) -> Option<ShutdownStep> {
     let armed = state.nodes().iter().filter(|(_, member)| member.lease.arming().is_some()).map(|(node, _)| *node);
     let nodes: BTreeSet<NodeId> = state.alive_nodes().chain(armed).collect();
     let remaining: Vec<&InstanceId> = nodes.into_iter().flat_map(|node| state.placed_on(node)).collect();
@@ -69,7 +69,7 @@ fn first_to_stop<'a>(state: &State, vms: BTreeSet<&'a VmName>) -> BTreeSet<&'a V
 }
 
 /// Returns whether all hosts have booted and can run automatic instances, or have had their time.
-fn may_start(state: &State, shutdown: &Shutdown, since: Timestamp, clock: Clock) -> bool {
+fn may_start(state: &State, shutdown: &Shutdown, since: Timestamp, clock: LeaderClock) -> bool {
     let is_arming = |node| {
         let member = &state.nodes()[&node];
         member.has_fence() && matches!(member.lease.phase, EpochPhase::Rebooted(_) | EpochPhase::Fenced)

@@ -6,12 +6,12 @@ use blixard_model::command::Command;
 use blixard_model::manifest::VmSpec;
 use blixard_model::types::{InstanceId, NodeId, Resources, VmName};
 
-use super::budget::Budget;
+use super::budget::DisruptionBudgets;
 use super::drains;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::standbys;
 use crate::schedule::policy::{reports, spread};
-use crate::schedule::{Clock, PlacementChange, may_change, next, stop_for};
+use crate::schedule::{LeaderClock, PlacementChange, may_change, next, stop_for};
 use crate::state::{Placement, State};
 
 /// The longest chain of instances that wait for each other's runners that is examined for a cycle.
@@ -19,15 +19,15 @@ const MAX_RUNNER_CYCLE: usize = 64;
 
 /// The voluntary stops of one slice.
 pub(crate) struct Stops<'a> {
-    pub budget: Budget<'a>,
-    clock: Clock,
+    pub budget: DisruptionBudgets<'a>,
+    clock: LeaderClock,
     /// The VMs of which an instance moves for a better spread.
     spread: BTreeSet<VmName>,
 }
 
 impl<'a> Stops<'a> {
-    pub fn new(state: &'a State, clock: Clock) -> Self {
-        Self { budget: Budget::new(state, clock), clock, spread: BTreeSet::new() }
+    pub fn new(state: &'a State, clock: LeaderClock) -> Self {
+        Self { budget: DisruptionBudgets::new(state, clock), clock, spread: BTreeSet::new() }
     }
 
     /// Returns the decision for a placed instance that differs from its declaration or must leave its node. `drained`

@@ -15,13 +15,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_model::types::{InstanceId, NodeId, Priority, Resources};
 
-use self::arrangement::{Anchor, Item, MAX_SIZE, set_of};
+use self::arrangement::{Anchor, BatchItem, MAX_SIZE, set_of};
 use super::capacity::Room;
 use super::host_selection::Search;
-use super::neighbours::{Neighbours, Role, anchors};
+use super::neighbours::{Neighbours, PlacementRole, anchors};
 use super::placing;
-use super::unfit::Request;
-use crate::schedule::Clock;
+use super::unfit::PlacementRequest;
+use crate::schedule::LeaderClock;
 use crate::state::{QueueOrder, State};
 
 /// Maximum cost of examining each waiting instance once, in units of the scheduler's budget.
@@ -40,8 +40,8 @@ struct Waiting {
 /// A waiting instance that could be placed if no other needed capacity, apart from its anchors.
 struct Placeable<'a> {
     waiting: &'a Waiting,
-    request: Request,
-    role: Role,
+    request: PlacementRequest,
+    role: PlacementRole,
     nodes: Vec<NodeId>,
 }
 
@@ -57,7 +57,7 @@ impl Placeable<'_> {
 pub(crate) fn select(
     search: &mut Search<'_>,
     queue: impl Iterator<Item = (QueueOrder, InstanceId)>,
-    clock: Option<Clock>,
+    clock: Option<LeaderClock>,
 ) -> Selection {
     let Some(waiting) = admitted(search, queue) else { return Vec::new() };
     let usual = usual_nodes(search, &waiting, clock);
@@ -95,7 +95,7 @@ pub(crate) fn select(
 fn usual_nodes<'a>(
     search: &mut Search<'_>,
     waiting: &'a [Waiting],
-    clock: Option<Clock>,
+    clock: Option<LeaderClock>,
 ) -> BTreeMap<&'a InstanceId, NodeId> {
     search.try_out(|search| {
         select_in_order(search, waiting, clock);
@@ -134,7 +134,7 @@ fn admitted(search: &Search<'_>, queue: impl Iterator<Item = (QueueOrder, Instan
 fn select_in_order<'a>(
     search: &mut Search<'_>,
     waiting: impl IntoIterator<Item = &'a Waiting> + Clone,
-    clock: Option<Clock>,
+    clock: Option<LeaderClock>,
 ) -> Selection {
     let ids: BTreeSet<_> = waiting.clone().into_iter().map(|one| &one.id).collect();
     let state = search.state;
@@ -172,7 +172,7 @@ fn placeable<'a>(search: &Search<'_>, waiting: &'a [Waiting]) -> Vec<Placeable<'
 fn drop_surplus_replicas(state: &State, found: &mut Vec<Placeable<'_>>) {
     let mut counts = BTreeMap::new();
     found.retain(|one| {
-        if one.role != Role::Free {
+        if one.role != PlacementRole::Free {
             return true;
         }
 
@@ -212,10 +212,10 @@ fn examine<'a>(search: &Search<'_>, waiting: &'a Waiting) -> Option<Placeable<'a
     let state = search.state;
     let id = &waiting.id;
     let spec = state.desired_spec(id).filter(|spec| search.is_startable(id, spec))?;
-    let request = Request::of(state, id, &spec);
+    let request = PlacementRequest::of(state, id, &spec);
     let neighbours = Neighbours::of(state, &search.tentative, id);
     let bound = search.bound_nodes(id, &spec);
-    let role = if bound.is_some() { Role::Bound } else { Role::Free };
+    let role = if bound.is_some() { PlacementRole::Bound } else { PlacementRole::Free };
     let fits =
         |node: &NodeId| search.fits_without_rules(id, *node, &request) && neighbours.conflict(*node, role).is_none();
     let chosen = match bound {
@@ -253,7 +253,7 @@ fn item(
     all: &[Placeable<'_>],
     rooms: &[Room],
     usual: Option<NodeId>,
-) -> Item {
+) -> BatchItem {
     let state = search.state;
     let id = &one.waiting.id;
     let others = |is_member: &dyn Fn(&InstanceId) -> bool| {
@@ -272,7 +272,7 @@ fn item(
         hosts: set_of((0..rooms.len()).filter(|host| nodes.contains(&rooms[*host].node))),
         items: others(&|other| other.vm == **vm),
     });
-    Item {
+    BatchItem {
         request,
         hosts,
         conflicts: others(&|other| excluded.contains(&other.vm)),
@@ -303,7 +303,7 @@ fn select_where_possible<'a>(
 }
 
 /// Selects the nodes of an arrangement, and returns the instances that need not wait for hosts which are still booting.
-fn take(search: &mut Search<'_>, order: &[(&Placeable<'_>, NodeId)], clock: Option<Clock>) -> Selection {
+fn take(search: &mut Search<'_>, order: &[(&Placeable<'_>, NodeId)], clock: Option<LeaderClock>) -> Selection {
     let state = search.state;
     let mut selection = Vec::new();
     let mut postponed = BTreeSet::new();
@@ -322,7 +322,7 @@ fn take(search: &mut Search<'_>, order: &[(&Placeable<'_>, NodeId)], clock: Opti
     selection
 }
 
-fn return_to_last_nodes(search: &mut Search<'_>, all: &[Placeable<'_>], clock: Option<Clock>) -> Selection {
+fn return_to_last_nodes(search: &mut Search<'_>, all: &[Placeable<'_>], clock: Option<LeaderClock>) -> Selection {
     let state = search.state;
     let mut selection = Vec::new();
     for equals in all.chunk_by(|one, other| one.waiting.priority == other.waiting.priority) {

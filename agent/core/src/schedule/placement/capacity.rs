@@ -4,7 +4,8 @@ use blixard_model::manifest::{Constraints, VmSpec};
 use blixard_model::types::{Failover, InstanceId, Need, NodeId, Resources};
 
 use super::unfit::{
-    Demand, Report, Request, UnfitReason, check_capacity, check_constraints, check_host, unschedulable_reason,
+    Demand, PlacementRequest, UnfitReason, UnfitSink, check_capacity, check_constraints, check_host,
+    unschedulable_reason,
 };
 use crate::state::{Instance, Node, Placement, State};
 
@@ -202,8 +203,8 @@ impl Capacity {
         state: &State,
         id: &InstanceId,
         node: NodeId,
-        request: &Request,
-        report: Report<'_>,
+        request: &PlacementRequest,
+        report: UnfitSink<'_>,
     ) -> Result<(), UnfitReason> {
         let Some(member) = state.nodes().get(&node) else { return report(UnfitReason::NotRegistered) };
         check_host(state, node, member, request.demand(), &mut |reason| match reason {

@@ -8,9 +8,9 @@ use blixard_model::replication::Standby;
 use blixard_model::types::{InstanceId, NodeId};
 
 use super::capacity::Capacity;
-use super::neighbours::{Neighbours, Role, Tentative};
-use super::unfit::{Demand, Report, Request, UnfitReason, check_constraints};
-use crate::state::{Admission, State};
+use super::neighbours::{Neighbours, PlacementRole, Tentative};
+use super::unfit::{Demand, PlacementRequest, UnfitReason, UnfitSink, check_constraints};
+use crate::state::{ReserveAdmission, State};
 
 /// Returns the required placement rule that the node of a running instance violates. Only the VM that declares a rule
 /// violates it.
@@ -69,9 +69,11 @@ impl Capacity {
     pub fn unfit_reason(&self, state: &State, id: &InstanceId, node: NodeId, spec: &VmSpec) -> Option<UnfitReason> {
         state.nodes().get(&node)?;
         let is_standby = state.standby_on(id, node).is_some();
-        let role = if is_standby { Role::Bound } else { Role::Free };
+        let role = if is_standby { PlacementRole::Bound } else { PlacementRole::Free };
         let rules = Neighbours::of(state, &Tentative::default(), id).check(node, role, &mut Err);
-        rules.and_then(|()| self.check_instance(state, id, node, &Request::of(state, id, spec), &mut Err)).err()
+        rules
+            .and_then(|()| self.check_instance(state, id, node, &PlacementRequest::of(state, id, spec), &mut Err))
+            .err()
     }
 
     /// Returns the unplaced replicas of an `everywhere` VM that no host is waiting for. `id` is any of its instances.
@@ -101,7 +103,7 @@ struct Checker<'a> {
     capacity: &'a Capacity,
     state: &'a State,
     id: &'a InstanceId,
-    request: Request,
+    request: PlacementRequest,
     neighbours: Neighbours<'a>,
     /// The node that has the instance's volumes.
     home: Option<NodeId>,
@@ -126,7 +128,7 @@ impl<'a> Checker<'a> {
             capacity,
             state,
             id,
-            request: Request::of(state, id, spec),
+            request: PlacementRequest::of(state, id, spec),
             neighbours: Neighbours::of(state, &Tentative::default(), id),
             home,
             standby: if home.is_some() { state.standby(id) } else { None },
@@ -136,7 +138,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Reports a node's reasons, the most fundamental first.
-    fn check(&self, node: NodeId, report: Report<'_>) -> Result<(), UnfitReason> {
+    fn check(&self, node: NodeId, report: UnfitSink<'_>) -> Result<(), UnfitReason> {
         // The remedy of any other reason would suggest that the instance could run on a witness.
         if self.state.is_witness(node) {
             return report(UnfitReason::Witness);
@@ -159,7 +161,7 @@ impl<'a> Checker<'a> {
         }
 
         let is_bound = copy.is_some() || self.required_node == Some(node);
-        self.neighbours.check(node, if is_bound { Role::Bound } else { Role::Free }, report)?;
+        self.neighbours.check(node, if is_bound { PlacementRole::Bound } else { PlacementRole::Free }, report)?;
 
         self.general_reasons.iter().cloned().try_for_each(report)
     }
@@ -178,7 +180,7 @@ impl<'a> Checker<'a> {
 
 /// Returns the reason of an instance that admission control has deferred.
 fn failover_reserve(state: &State, id: &InstanceId) -> Option<UnfitReason> {
-    let Admission::Deferred(node) = state.scheduling_record(id).admission else { return None };
+    let ReserveAdmission::Deferred(node) = state.scheduling_record(id).admission else { return None };
     if !state.needs_admission(id) {
         return None;
     }

@@ -6,14 +6,14 @@ use blixard_model::types::{Exit, InstanceId};
 
 use super::host_selection::Search;
 use super::unfit::check_constraints;
-use crate::schedule::{Clock, stop_for};
+use crate::schedule::{LeaderClock, stop_for};
 use crate::state::{Instance, Placement, State};
 
 /// How long a host retries a start that fails for an unknown cause, before the instance tries one other host.
 const RETRY_MS: u64 = 30 * 1000;
 
 /// Returns the decision to move an instance whose start has failed, if another node can run it.
-pub(crate) fn decide(search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> Option<Command> {
+pub(crate) fn decide(search: &mut Search<'_>, id: &InstanceId, clock: LeaderClock) -> Option<Command> {
     let state = search.state;
     let instance = state.instances().get(id)?;
     let placement = instance.failed_start()?;
@@ -53,7 +53,7 @@ pub(crate) fn decide(search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> 
 }
 
 /// Returns whether a start that fails for an unknown cause has been retried for long enough, on its first host.
-fn should_try_another_host(instance: &Instance, placement: &Placement, clock: Clock) -> bool {
+fn should_try_another_host(instance: &Instance, placement: &Placement, clock: LeaderClock) -> bool {
     placement.phase == InstancePhase::Ended(Exit::NotStarted)
         && !instance.transit().follows_failed_start
         && clock.least_elapsed_ms(placement.phase_since) >= RETRY_MS

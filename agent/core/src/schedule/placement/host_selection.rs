@@ -11,11 +11,11 @@ use blixard_model::replication::Standby;
 use blixard_model::types::{InstanceId, Labels, NodeId, Resources, VmName};
 
 use super::capacity::{Capacity, Room};
-use super::neighbours::{Neighbours, Role, Tentative};
+use super::neighbours::{Neighbours, PlacementRole, Tentative};
 use super::ranking::{Rank, Ranking, Spread};
 use super::standbys;
 use super::strategy::Candidates;
-use super::unfit::{Demand, Request, Requirements};
+use super::unfit::{Demand, PlacementRequest, Requirements};
 use crate::schedule::maintenance::migrations;
 use crate::state::{Instance, Node, Placement, State};
 
@@ -32,14 +32,14 @@ pub(crate) struct InfeasibleCache {
 
 impl InfeasibleCache {
     /// Returns whether a request with the same requirements, and no more resources, has found no node.
-    fn covers(&self, request: &Request) -> bool {
+    fn covers(&self, request: &PlacementRequest) -> bool {
         self.requests
             .iter()
             .any(|(requirements, least)| least.fits_in(request.resources) && *requirements == request.requirements)
     }
 
     /// Records that no node satisfies `request`, unless the cache is full.
-    fn remember(&mut self, request: &Request) {
+    fn remember(&mut self, request: &PlacementRequest) {
         if self.requests.len() < MAX_INFEASIBLE {
             self.requests.push((request.requirements.clone(), request.resources));
         }
@@ -131,8 +131,8 @@ impl<'a> Search<'a> {
     /// Selects a node for an instance of `spec` that abandons its volumes, and reserves its capacity.
     pub fn for_new_volumes(&mut self, id: &InstanceId, spec: &VmSpec) -> Option<NodeId> {
         self.reserve_for_moves();
-        let request = Request::of(self.state, id, spec);
-        let ranking = self.ranking(id, Role::Free, None);
+        let request = PlacementRequest::of(self.state, id, spec);
+        let ranking = self.ranking(id, PlacementRole::Free, None);
         let (_, node) = self.best(&request, &ranking, &self.spread(&id.vm), |_| true)?;
         self.select(id, node, request.resources);
         Some(node)
@@ -150,9 +150,9 @@ impl<'a> Search<'a> {
     /// Returns the node that would become an instance's standby.
     pub fn standby_candidate(&mut self, id: &InstanceId, spec: &VmSpec, primary: NodeId) -> Option<NodeId> {
         let state = self.state;
-        let ranking = self.ranking(id, Role::Standby, None);
+        let ranking = self.ranking(id, PlacementRole::Standby, None);
         let spread = self.spread(&id.vm).around(primary);
-        let mut request = Request::of(state, id, spec);
+        let mut request = PlacementRequest::of(state, id, spec);
         let current_standby = state.standby(id).map(|standby| standby.node);
         let lacks_copy = |room: &Room| room.node != primary && Some(room.node) != current_standby;
 
@@ -187,7 +187,8 @@ impl<'a> Search<'a> {
         let state = self.state;
         let Some(standby) = state.standby(id) else { return false };
         let Some(spec) = state.next_spec(id) else { return false };
-        standby.faulty_since.is_none() && self.fits(id, standby.node, &Request::of(state, id, &spec), Role::Bound)
+        standby.faulty_since.is_none()
+            && self.fits(id, standby.node, &PlacementRequest::of(state, id, &spec), PlacementRole::Bound)
     }
 
     /// Selects the target of a live migration, and reserves its capacity. Volumes require their standby.
@@ -198,8 +199,8 @@ impl<'a> Search<'a> {
         let node = if placement.request.disk_mib > 0 {
             state.standby(id).map(|standby| standby.node).filter(|node| self.fits_for_migration(id, placement, *node))
         } else {
-            let request = Request::to_continue(state, placement);
-            let ranking = self.ranking(id, Role::Free, None);
+            let request = PlacementRequest::to_continue(state, placement);
+            let ranking = self.ranking(id, PlacementRole::Free, None);
             let spread = self.spread(&id.vm);
             let compatible = self.best(&request, &ranking, &spread, |room| reason(room.node).is_none());
             // An incompatible node supplies the reason.
@@ -213,20 +214,20 @@ impl<'a> Search<'a> {
 
     /// Returns whether an instance could run on `node` as it is placed now.
     pub fn fits_for_migration(&self, id: &InstanceId, placement: &Placement, node: NodeId) -> bool {
-        let role = if placement.request.disk_mib > 0 { Role::Bound } else { Role::Free };
-        self.fits(id, node, &Request::to_continue(self.state, placement), role)
+        let role = if placement.request.disk_mib > 0 { PlacementRole::Bound } else { PlacementRole::Free };
+        self.fits(id, node, &PlacementRequest::to_continue(self.state, placement), role)
     }
 
     pub fn take_for_migration(&mut self, id: &InstanceId, placement: &Placement, node: NodeId) {
         self.take(node, placement.reserved.saturating_sub(self.state.standby_reservation(id, node)));
     }
 
-    pub fn fits(&self, id: &InstanceId, node: NodeId, request: &Request, role: Role) -> bool {
+    pub fn fits(&self, id: &InstanceId, node: NodeId, request: &PlacementRequest, role: PlacementRole) -> bool {
         self.fits_without_rules(id, node, request)
             && Neighbours::of(self.state, &self.tentative, id).check(node, role, &mut Err).is_ok()
     }
 
-    pub fn fits_without_rules(&self, id: &InstanceId, node: NodeId, request: &Request) -> bool {
+    pub fn fits_without_rules(&self, id: &InstanceId, node: NodeId, request: &PlacementRequest) -> bool {
         self.is_candidate(node) && self.capacity.check_instance(self.state, id, node, request, &mut Err).is_ok()
     }
 
@@ -274,7 +275,7 @@ impl<'a> Search<'a> {
         };
         self.examined += state.scheduling_surcharge(&id.vm) + state.addressing_surcharge(&last.spec);
 
-        let request = Request::of(state, id, &last.spec);
+        let request = PlacementRequest::of(state, id, &last.spec);
         let found = self.node(id, instance, &request, &mut last);
         if let Some(node) = found {
             if let Some(before) = Spread::counted_node(&self.tentative, id, instance) {
@@ -302,7 +303,7 @@ impl<'a> Search<'a> {
         &mut self,
         id: &InstanceId,
         instance: &Instance,
-        request: &Request,
+        request: &PlacementRequest,
         last: &mut LastVm<'a>,
     ) -> Option<NodeId> {
         let spec = &last.spec;
@@ -311,10 +312,10 @@ impl<'a> Search<'a> {
         }
 
         if let Some(mut nodes) = self.bound_nodes(id, spec) {
-            return nodes.find(|node| self.fits(id, *node, request, Role::Bound));
+            return nodes.find(|node| self.fits(id, *node, request, PlacementRole::Bound));
         }
         if let Some(node) = instance.next_node()
-            && self.fits(id, node, request, Role::Free)
+            && self.fits(id, node, request, PlacementRole::Free)
         {
             return Some(node);
         }
@@ -323,7 +324,7 @@ impl<'a> Search<'a> {
         }
 
         let avoided = instance.avoided_node(spec.runners.get(usize::from(id.replica)));
-        let ranking = self.ranking(id, Role::Free, avoided);
+        let ranking = self.ranking(id, PlacementRole::Free, avoided);
         let best = self.best(request, &ranking, &last.spread, |_| true);
 
         // The result shortens later searches. It applies to the other replicas too, unless this runner excludes nodes.
@@ -349,7 +350,7 @@ impl<'a> Search<'a> {
         self.infeasible.vms.retain(|(known, _)| known != vm);
     }
 
-    pub fn ranking(&mut self, id: &InstanceId, role: Role, avoided: Option<NodeId>) -> Ranking<'a> {
+    pub fn ranking(&mut self, id: &InstanceId, role: PlacementRole, avoided: Option<NodeId>) -> Ranking<'a> {
         let ranking = Ranking::new(self.state, &self.tentative, id, role, avoided);
         self.examined += ranking.neighbours.work / NEIGHBOURS_PER_UNIT;
         ranking
@@ -362,7 +363,7 @@ impl<'a> Search<'a> {
     /// Returns the feasible node with the best rank among those that `accepts`. The strategy breaks ties.
     pub fn best(
         &mut self,
-        request: &Request,
+        request: &PlacementRequest,
         ranking: &Ranking<'a>,
         spread: &Spread<'a>,
         accepts: impl Fn(&Room) -> bool,
@@ -394,7 +395,7 @@ impl<'a> Search<'a> {
     /// Visits the candidates that suit `request`, apart from its size and the placement rules, and have `free` available.
     pub fn visit_suitable(
         &mut self,
-        request: &Request,
+        request: &PlacementRequest,
         free: Resources,
         visit: impl FnMut(&Room, &'a Node) -> ControlFlow<()>,
     ) {

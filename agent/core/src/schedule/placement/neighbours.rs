@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_model::types::{InstanceId, NodeId, VmName};
 
-use super::unfit::{Report, UnfitReason};
+use super::unfit::{UnfitReason, UnfitSink};
 use crate::state::{Instance, Placement, State};
 
 /// The selections of a search, which the state does not have yet.
@@ -64,7 +64,7 @@ pub enum Tenancy {
 
 /// What a node is wanted for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Role {
+pub(crate) enum PlacementRole {
     /// An instance that could go to other nodes.
     Free,
     /// An instance whose volumes or standby are on the node, or that is pinned to it.
@@ -211,27 +211,28 @@ impl<'a> Neighbours<'a> {
     }
 
     /// Returns the instance that keeps this one from `node`, and its tenancy.
-    pub fn conflict(&self, node: NodeId, role: Role) -> Option<(Tenancy, &'a InstanceId)> {
+    pub fn conflict(&self, node: NodeId, role: PlacementRole) -> Option<(Tenancy, &'a InstanceId)> {
         let weakest = match role {
-            Role::Free => Tenancy::Standby,
-            Role::Standby => Tenancy::Home,
-            Role::Bound => Tenancy::Leaving,
+            PlacementRole::Free => Tenancy::Standby,
+            PlacementRole::Standby => Tenancy::Home,
+            PlacementRole::Bound => Tenancy::Leaving,
         };
         self.conflicts.get(&node).copied().filter(|(tenancy, _)| *tenancy >= weakest)
     }
 
     /// Like [`Self::check`], without a reason.
-    pub fn allows(&self, node: NodeId, role: Role) -> bool {
+    pub fn allows(&self, node: NodeId, role: PlacementRole) -> bool {
         self.conflict(node, role).is_none()
-            && (role == Role::Standby || self.required.iter().all(|(_, nodes)| nodes.contains(&node)))
+            && (role == PlacementRole::Standby || self.required.iter().all(|(_, nodes)| nodes.contains(&node)))
     }
 
     /// Checks the required rules. A standby need not be beside an anchor, which follows it after a failover.
-    pub fn check(&self, node: NodeId, role: Role, report: Report<'_>) -> Result<(), UnfitReason> {
+    pub fn check(&self, node: NodeId, role: PlacementRole, report: UnfitSink<'_>) -> Result<(), UnfitReason> {
         if let Some((tenancy, other)) = self.conflict(node, role) {
             report(UnfitReason::AntiAffinity(other.clone(), tenancy))?;
         }
-        let mut missing = self.required.iter().filter(|(_, nodes)| role != Role::Standby && !nodes.contains(&node));
+        let mut missing =
+            self.required.iter().filter(|(_, nodes)| role != PlacementRole::Standby && !nodes.contains(&node));
         missing.try_for_each(|(vm, _)| report(UnfitReason::Affinity((*vm).clone())))
     }
 
@@ -240,7 +241,11 @@ impl<'a> Neighbours<'a> {
         let state = self.state;
         let vm = &self.id.vm;
         let rules = state.rules(vm)?;
-        let role = if state.instances().get(&self.id)?.volumes_on().is_some() { Role::Bound } else { Role::Free };
+        let role = if state.instances().get(&self.id)?.volumes_on().is_some() {
+            PlacementRole::Bound
+        } else {
+            PlacementRole::Free
+        };
         let mut only_own = |reason| match &reason {
             UnfitReason::AntiAffinity(_, Tenancy::Leaving) => Ok(()),
             UnfitReason::AntiAffinity(other, _) if other.vm != *vm && !rules.anti_affinity.contains(&other.vm) => {

@@ -7,7 +7,7 @@ use blixard_model::types::{InstanceId, NodeId, Priority};
 
 use super::host_selection::Search;
 use super::neighbours::{dependents, desired_instances, share};
-use crate::schedule::Clock;
+use crate::schedule::LeaderClock;
 use crate::schedule::policy::{new_cluster, reports, spread};
 use crate::state::State;
 
@@ -22,7 +22,7 @@ const MAX_GROUP: usize = 64;
 pub(crate) fn select_group(
     search: &mut Search<'_>,
     id: &InstanceId,
-    clock: Option<Clock>,
+    clock: Option<LeaderClock>,
     next: Option<Priority>,
     is_waiting: impl Fn(&InstanceId) -> bool,
 ) -> Option<Vec<(InstanceId, NodeId)>> {
@@ -79,7 +79,7 @@ pub(crate) fn awaits_hosts(
     id: &InstanceId,
     node: NodeId,
     is_crowded: bool,
-    clock: Option<Clock>,
+    clock: Option<LeaderClock>,
 ) -> bool {
     let Some(clock) = clock else { return false };
     let is_host_starting =

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use blixard_model::manifest::{Constraints, PlacementRules};
 use blixard_model::types::{InstanceId, NodeId, Resources, VmName};
 
-use super::neighbours::{Neighbours, Role, Tentative, anchors, dependents, desired_instances, share};
+use super::neighbours::{Neighbours, PlacementRole, Tentative, anchors, dependents, desired_instances, share};
 use super::unfit::check_constraints;
 use crate::state::{Instance, Node, State};
 
@@ -132,7 +132,7 @@ struct Follower<'a> {
 /// Everything that ranks the nodes for one instance, apart from the spread of its replicas.
 pub(crate) struct Ranking<'a> {
     pub neighbours: Neighbours<'a>,
-    pub role: Role,
+    pub role: PlacementRole,
     rules: Option<&'a PlacementRules>,
     dependents: Vec<Dependent>,
     /// The anchors of `dependents` that go to the ranked node.
@@ -143,7 +143,13 @@ pub(crate) struct Ranking<'a> {
 }
 
 impl<'a> Ranking<'a> {
-    pub fn new(state: &'a State, tentative: &Tentative, id: &InstanceId, role: Role, avoided: Option<NodeId>) -> Self {
+    pub fn new(
+        state: &'a State,
+        tentative: &Tentative,
+        id: &InstanceId,
+        role: PlacementRole,
+        avoided: Option<NodeId>,
+    ) -> Self {
         let neighbours = Neighbours::of(state, tentative, id);
         let rules = state.rules(&id.vm);
         let mut ranking = Self {
@@ -155,7 +161,7 @@ impl<'a> Ranking<'a> {
             companions: Vec::new(),
             avoided,
         };
-        if role == Role::Standby {
+        if role == PlacementRole::Standby {
             let nodes = |(id, instance)| [tentative.node_of(id, instance), tentative.standby_of(id, instance)];
             let vms = anchors(state, &id.vm).chain(dependents(state, &id.vm));
             ranking.companions =

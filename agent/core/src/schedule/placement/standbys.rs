@@ -2,21 +2,21 @@
 
 use blixard_model::command::Command;
 use blixard_model::manifest::VmSpec;
-use blixard_model::replication::{CopyMode, CopyState, Handover, Standby, StandbyDecision};
+use blixard_model::replication::{CopyMode, CopyState, Standby, StandbyDecision, VolumeHandover};
 use blixard_model::types::{InstanceId, NodeId};
 
 use super::host_selection::Search;
 use super::unfit;
-use crate::schedule::maintenance::budget::Budget;
-use crate::schedule::{Clock, stop_for};
+use crate::schedule::maintenance::budget::DisruptionBudgets;
+use crate::schedule::{LeaderClock, stop_for};
 use crate::state::{Instance, State};
 
 /// Returns the next decision about an instance's standby.
 pub(crate) fn decide(
     search: &mut Search<'_>,
-    budget: &mut Budget<'_>,
+    budget: &mut DisruptionBudgets<'_>,
     id: &InstanceId,
-    clock: Clock,
+    clock: LeaderClock,
 ) -> Option<Command> {
     let state = search.state;
     let instance = state.instances().get(id).filter(|one| one.volumes().exist && one.incoming_copy().is_none())?;
@@ -67,7 +67,7 @@ pub(crate) fn decide(
 /// Returns the next decision of a move to the standby: the stop of a placed instance, or the promotion of its copy.
 fn move_to_standby(
     search: &Search<'_>,
-    budget: &mut Budget<'_>,
+    budget: &mut DisruptionBudgets<'_>,
     id: &InstanceId,
     instance: &Instance,
     primary: NodeId,
@@ -75,7 +75,7 @@ fn move_to_standby(
 ) -> Option<Command> {
     let state = search.state;
     match (instance.placement.as_deref(), standby.handover) {
-        (Some(placement), Some(Handover::Move { force, .. })) if !state.is_migrating(id) => {
+        (Some(placement), Some(VolumeHandover::Move { force, .. })) if !state.is_migrating(id) => {
             let is_ready = is_ready(standby) && !placement.stopping && search.fits_on_standby(id);
             let can_stop = state.is_alive(primary) || state.has_outlived_its_epoch(placement);
             (is_ready && can_stop && (force || budget.take(id).is_ok())).then(|| stop_for(state, id, placement, None))
@@ -111,8 +111,8 @@ pub(crate) fn moves_for_drain(state: &State, id: &InstanceId, spec: &VmSpec) -> 
 fn is_handover_possible(search: &Search<'_>, id: &InstanceId, instance: &Instance, standby: &Standby) -> bool {
     let state = search.state;
     match (instance.placement.as_deref(), standby.handover) {
-        (_, Some(Handover::OlderCopy)) => true,
-        (Some(placement), Some(Handover::Drain)) if !placement.stopping => {
+        (_, Some(VolumeHandover::OlderCopy)) => true,
+        (Some(placement), Some(VolumeHandover::Drain)) if !placement.stopping => {
             state.is_evacuating(placement.node) && !state.is_evacuating(standby.node)
         }
         (Some(_), _) => !state.is_evacuating(standby.node),
@@ -132,7 +132,7 @@ fn is_open(state: &State, node: NodeId) -> bool {
 }
 
 /// Returns whether a standby is dead, unsuitable for the VM, or has been unreachable or faulty for too long.
-fn is_lost(state: &State, standby: &Standby, declared: &VmSpec, clock: Clock) -> bool {
+fn is_lost(state: &State, standby: &Standby, declared: &VmSpec, clock: LeaderClock) -> bool {
     let unreachable =
         state.node_liveness(standby.node).filter(|liveness| !liveness.alive).map(|liveness| liveness.since);
     let is_overdue = |since| clock.least_elapsed_ms(since) >= declared.volumes.standby_timeout_ms();

@@ -7,8 +7,8 @@ use blixard_model::command::{Command, InstancePhase, SchedulingDecision};
 use blixard_model::types::{InstanceId, NodeId, VmName};
 
 use super::neighbours::desired_instances;
-use crate::schedule::Clock;
-use crate::schedule::maintenance::budget::{Readiness, readiness};
+use crate::schedule::LeaderClock;
+use crate::schedule::maintenance::budget::{ReplicaReadiness, readiness};
 use crate::state::{Instance, State};
 
 /// How long after a host's boot older reports of other hosts are not believed. After a power cut, the leader needs a
@@ -17,18 +17,23 @@ const STALE_REPORTS_MS: u64 = 10 * 1000;
 
 /// Returns a VM that a held instance is waiting for.
 #[must_use]
-pub fn awaited_vm<'a>(state: &'a State, id: &InstanceId, clock: Clock) -> Option<&'a VmName> {
+pub fn awaited_vm<'a>(state: &'a State, id: &InstanceId, clock: LeaderClock) -> Option<&'a VmName> {
     let placement = state.running_placement(id).filter(|placement| placement.is_held)?;
     unready_vm(state, id, placement.node, clock)
 }
 
 /// Returns a VM that an instance would wait for if it were placed on `node` now.
-pub(crate) fn unready_vm<'a>(state: &'a State, id: &InstanceId, node: NodeId, clock: Clock) -> Option<&'a VmName> {
+pub(crate) fn unready_vm<'a>(
+    state: &'a State,
+    id: &InstanceId,
+    node: NodeId,
+    clock: LeaderClock,
+) -> Option<&'a VmName> {
     state.rules(&id.vm)?.after.iter().find(|vm| !is_ready(state, vm, node, clock))
 }
 
 /// Returns the decision that lets a held instance start, once it need not or may not wait any longer.
-pub(crate) fn decide(state: &State, id: &InstanceId, clock: Clock) -> Option<Command> {
+pub(crate) fn decide(state: &State, id: &InstanceId, clock: LeaderClock) -> Option<Command> {
     let placement = state.running_placement(id)?;
     let unready = awaited_vm(state, id, clock).cloned();
     // Neither a jump of the clock nor the time during which the host is down counts.
@@ -42,7 +47,7 @@ pub(crate) fn decide(state: &State, id: &InstanceId, clock: Clock) -> Option<Com
 }
 
 /// Returns whether an instance on `node` need not wait for `vm`: one replica is ready or has completed, or it is stopped.
-fn is_ready(state: &State, vm: &VmName, node: NodeId, clock: Clock) -> bool {
+fn is_ready(state: &State, vm: &VmName, node: NodeId, clock: LeaderClock) -> bool {
     let Some(spec) = state.vm(vm).filter(|vm| vm.running).map(|vm| vm.spec) else { return true };
     let booted_at = state.nodes().get(&node).and_then(|member| member.booted_at);
     let recent_boot = booted_at.filter(|at| clock.least_elapsed_ms(*at) < STALE_REPORTS_MS);
@@ -53,7 +58,7 @@ fn is_ready(state: &State, vm: &VmName, node: NodeId, clock: Clock) -> bool {
         }
         Some(placement) => {
             recent_boot.is_none_or(|at| clock.elapsed_ms(placement.phase_since) < clock.elapsed_ms(at))
-                && readiness(state, id, &spec, clock) == Readiness::Ready
+                && readiness(state, id, &spec, clock) == ReplicaReadiness::Ready
         }
     };
     desired_instances(state, vm).any(is_ready)

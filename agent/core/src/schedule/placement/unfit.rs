@@ -138,12 +138,12 @@ impl Requirements {
 }
 
 /// What an instance needs of a node.
-pub(crate) struct Request {
+pub(crate) struct PlacementRequest {
     pub requirements: Requirements,
     pub resources: Resources,
 }
 
-impl Request {
+impl PlacementRequest {
     /// Returns what a new placement of an instance with `spec` needs.
     pub fn of(state: &State, id: &InstanceId, spec: &VmSpec) -> Self {
         let scarce_runner = spec.runners.get(usize::from(id.replica)).and_then(|runner| scarce(state, runner));
@@ -188,7 +188,7 @@ pub(crate) enum Demand<'a> {
 }
 
 /// Receives each reason that a check finds. An error ends the check, so `&mut Err` yields only the first reason.
-pub(crate) type Report<'a> = &'a mut dyn FnMut(UnfitReason) -> Result<(), UnfitReason>;
+pub(crate) type UnfitSink<'a> = &'a mut dyn FnMut(UnfitReason) -> Result<(), UnfitReason>;
 
 impl UnfitReason {
     /// Returns whether a running instance waits until its host has been switched too, instead of moving.
@@ -224,7 +224,7 @@ pub(crate) fn check_host(
     id: NodeId,
     node: &Node,
     needs: Demand<'_>,
-    report: Report<'_>,
+    report: UnfitSink<'_>,
 ) -> Result<(), UnfitReason> {
     let Some(info) = node.info.as_ref() else { return report(UnfitReason::NotRegistered) };
     if let Some(reason) = unschedulable_reason(node) {
@@ -288,7 +288,11 @@ fn lan_only_elsewhere<'a>(state: &'a State, node: NodeId, requirements: &Require
     has_alternative.then_some(lan)
 }
 
-pub(crate) fn check_constraints(node: &Node, constraints: &Constraints, report: Report<'_>) -> Result<(), UnfitReason> {
+pub(crate) fn check_constraints(
+    node: &Node,
+    constraints: &Constraints,
+    report: UnfitSink<'_>,
+) -> Result<(), UnfitReason> {
     if let Some(on) = constraints.host.as_ref().filter(|host| **host != node.name) {
         report(UnfitReason::Pinned { on: on.clone() })?;
     }
@@ -308,7 +312,7 @@ pub(crate) fn check_constraints(node: &Node, constraints: &Constraints, report: 
     check_labels(info, &constraints.requires, report)
 }
 
-pub(crate) fn check_labels(info: &NodeInfo, requires: &Labels, report: Report<'_>) -> Result<(), UnfitReason> {
+pub(crate) fn check_labels(info: &NodeInfo, requires: &Labels, report: UnfitSink<'_>) -> Result<(), UnfitReason> {
     for (key, needs) in requires.iter() {
         let has = info.labels.get(key);
         if has != Some(needs) {
@@ -324,7 +328,7 @@ pub(crate) fn check_capacity(
     vcpus: u32,
     needs: Resources,
     free: Resources,
-    report: Report<'_>,
+    report: UnfitSink<'_>,
 ) -> Result<(), UnfitReason> {
     if let Some(cpus) = info.exceeded_cpus(vcpus) {
         report(UnfitReason::TooManyVcpus { needs: vcpus, cpus })?;

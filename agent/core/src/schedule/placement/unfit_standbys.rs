@@ -10,8 +10,8 @@ use blixard_model::replication::StandbyDecision;
 use blixard_model::types::{Availability, InstanceId, NodeId, Timestamp};
 
 use super::host_selection::Search;
-use super::unfit::{Request, UnfitReason};
-use crate::schedule::Clock;
+use super::unfit::{PlacementRequest, UnfitReason};
+use crate::schedule::LeaderClock;
 use crate::state::State;
 
 /// How long a host that has booted may lack its networks, mounts and runners.
@@ -31,7 +31,7 @@ impl UnfitStandbys {
         !self.0.is_empty()
     }
 
-    pub fn decide(&mut self, search: &mut Search<'_>, id: &InstanceId, clock: Clock) -> Option<Command> {
+    pub fn decide(&mut self, search: &mut Search<'_>, id: &InstanceId, clock: LeaderClock) -> Option<Command> {
         let state = search.state;
         let node = state.standby(id)?.node;
         if !is_unfit(search, id) {
@@ -94,7 +94,7 @@ fn candidate(search: &mut Search<'_>, id: &InstanceId) -> Option<NodeId> {
     let spec = state.volume_spec(id)?;
     let node = search.standby_candidate(id, &spec, primary)?;
     // A candidate may lack the runner or a device too. That is an improvement only over losing the copy.
-    let mut request = Request::of(state, id, &state.next_spec(id)?);
+    let mut request = PlacementRequest::of(state, id, &state.next_spec(id)?);
     if state.nodes()[&state.standby(id)?.node].leaving {
         request.requirements.relax_for_standby();
     }
@@ -112,7 +112,7 @@ fn is_unfit(search: &Search<'_>, id: &InstanceId) -> bool {
         UnfitReason::Rebooting | UnfitReason::NotArmed | UnfitReason::NotRegistered => Ok(()),
         reason => Err(reason),
     };
-    let request = Request::of(state, id, &spec);
+    let request = PlacementRequest::of(state, id, &spec);
     is_up
         && spec.volumes.is_replicated()
         && (state.offers_no_cpus(standby.node)

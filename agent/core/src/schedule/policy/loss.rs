@@ -11,12 +11,12 @@ use blixard_model::types::{Failover, InstanceId, NodeId, Resources, VmName};
 use super::preemption;
 use crate::lease::is_frozen_without;
 use crate::membership::Voters;
-use crate::schedule::Clock;
-use crate::schedule::maintenance::budget::Budget;
+use crate::schedule::LeaderClock;
+use crate::schedule::maintenance::budget::DisruptionBudgets;
 use crate::schedule::placement::capacity::Room;
 use crate::schedule::placement::host_selection::Search;
-use crate::schedule::placement::neighbours::{Role, dependents, desired_instances};
-use crate::schedule::placement::unfit::{Request, UnfitReason, check_capacity};
+use crate::schedule::placement::neighbours::{PlacementRole, dependents, desired_instances};
+use crate::schedule::placement::unfit::{PlacementRequest, UnfitReason, check_capacity};
 use crate::schedule::placement::{batch, placing};
 use crate::state::{FailoverState, ManualFailoverReason, Placement, QueueOrder, State};
 
@@ -91,13 +91,13 @@ impl Outage {
 /// Estimates the loss of each node in turn.
 pub struct LossEstimator<'a> {
     search: Search<'a>,
-    clock: Clock,
+    clock: LeaderClock,
     /// Whether so few nodes are unreachable that no single further loss freezes failover.
     is_far_from_freeze: bool,
 }
 
 impl<'a> LossEstimator<'a> {
-    pub fn new(state: &'a State, clock: Clock) -> Self {
+    pub fn new(state: &'a State, clock: LeaderClock) -> Self {
         let mut search = Search::new(state);
         search.reserve_for_moves();
         let reachable = search.open_rooms().len();
@@ -132,7 +132,7 @@ impl<'a> LossEstimator<'a> {
 type Queue = BTreeSet<(QueueOrder, InstanceId)>;
 
 /// Estimates the loss of `gone` once failover proceeds, including the instances for which `search` has selected it.
-pub(crate) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> LossEstimate {
+pub(crate) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: LeaderClock) -> LossEstimate {
     search.try_out(|search| {
         let mut recovery = Recovery::begin(search, gone, clock);
         recovery.place_batch(search);
@@ -144,7 +144,7 @@ pub(crate) fn estimate(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> L
 /// The placements that would follow the loss of one node.
 struct Recovery<'a> {
     gone: NodeId,
-    budget: Budget<'a>,
+    budget: DisruptionBudgets<'a>,
     queue: Queue,
     /// The instances that the loss stops, directly or by preemption. Only they are part of the estimate.
     affected: BTreeSet<InstanceId>,
@@ -158,7 +158,7 @@ struct Recovery<'a> {
 
 impl<'a> Recovery<'a> {
     /// Takes the node `gone` out of `search`, and queues its instances.
-    fn begin(search: &mut Search<'a>, gone: NodeId, clock: Clock) -> Self {
+    fn begin(search: &mut Search<'a>, gone: NodeId, clock: LeaderClock) -> Self {
         let state = search.state;
         search.close(gone);
         search.tentative.failed = Some(gone);
@@ -167,7 +167,7 @@ impl<'a> Recovery<'a> {
         let queue = displace(search, gone, &mut loss);
         let affected = queue.iter().map(|(_, id)| id.clone()).collect();
 
-        let mut budget = Budget::new(state, clock);
+        let mut budget = DisruptionBudgets::new(state, clock);
         if state.settings().scheduling.preemption {
             for id in state.placed_on(gone) {
                 budget.count_as_lost(id);
@@ -334,7 +334,7 @@ fn displace(search: &mut Search<'_>, gone: NodeId, loss: &mut LossEstimate) -> Q
 fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detailed: bool) -> Outage {
     let state = search.state;
     let Some(spec) = state.desired_spec(id) else { return Outage::NoEligibleHost(None) };
-    let request = Request::of(state, id, &spec);
+    let request = PlacementRequest::of(state, id, &spec);
 
     let standby = state.failover_standby(id).map(|standby| standby.node);
     if let Some(node) = standby
@@ -344,7 +344,7 @@ fn why_stranded(search: &mut Search<'_>, id: &InstanceId, gone: NodeId, is_detai
     }
 
     // Among the nodes that would do if they were empty, find the roomiest, and the first that the rules exclude.
-    let ranking = search.ranking(id, if standby.is_some() { Role::Bound } else { Role::Free }, None);
+    let ranking = search.ranking(id, if standby.is_some() { PlacementRole::Bound } else { PlacementRole::Free }, None);
     let mut roomiest: Option<Room> = None;
     let mut excluded = None;
     search.visit_suitable(&request, Resources::default(), |room, _| {
@@ -382,7 +382,7 @@ fn missing_capacity(state: &State, id: &InstanceId, needs: Resources, room: &Roo
 fn closest_unfit_node(
     search: &Search<'_>,
     id: &InstanceId,
-    request: &Request,
+    request: &PlacementRequest,
     gone: NodeId,
     standby: Option<NodeId>,
 ) -> Option<(NodeId, UnfitReason)> {

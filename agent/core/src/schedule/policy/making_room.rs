@@ -7,10 +7,12 @@ use blixard_model::manifest::VmSpec;
 use blixard_model::types::{InstanceId, NodeId};
 
 use super::relocation::{self, Relocation};
-use crate::schedule::maintenance::budget::Budget;
+use crate::schedule::maintenance::budget::DisruptionBudgets;
 use crate::schedule::placement::host_selection::Search;
-use crate::schedule::placement::neighbours::{Neighbours, Role, Tenancy, anchors, dependents, desired_instances};
-use crate::schedule::placement::unfit::{Request, UnfitReason};
+use crate::schedule::placement::neighbours::{
+    Neighbours, PlacementRole, Tenancy, anchors, dependents, desired_instances,
+};
+use crate::schedule::placement::unfit::{PlacementRequest, UnfitReason};
 use crate::state::{Placement, State};
 
 /// Maximum number of nodes that are tried for one instance.
@@ -19,15 +21,15 @@ const MAX_NODES: usize = 32;
 /// Returns the fewest moves, up to `max_moves`, that it finds to give `id` a node. Reserves the capacity for all of them.
 pub(crate) fn moves_for(
     search: &mut Search<'_>,
-    budget: &mut Budget<'_>,
+    budget: &mut DisruptionBudgets<'_>,
     id: &InstanceId,
     max_moves: usize,
 ) -> Option<Vec<Relocation>> {
     let state = search.state;
     let spec = state.desired_spec(id).filter(|spec| search.is_startable(id, spec))?;
     let bound = search.bound_nodes(id, &spec);
-    let role = if bound.is_some() { Role::Bound } else { Role::Free };
-    let goal = Goal { id, request: Request::of(state, id, &spec), role, max_moves };
+    let role = if bound.is_some() { PlacementRole::Bound } else { PlacementRole::Free };
+    let goal = Goal { id, request: PlacementRequest::of(state, id, &spec), role, max_moves };
     let suitable = search.open_rooms().map(|room| room.node);
     let suitable = suitable.filter(|node| is_short(search, id, *node, &goal.request).is_some()).take(MAX_NODES);
     let nodes: Vec<_> = bound.map_or_else(|| suitable.collect(), Iterator::collect);
@@ -42,14 +44,19 @@ pub(crate) fn moves_for(
 
 struct Goal<'a> {
     id: &'a InstanceId,
-    request: Request,
-    role: Role,
+    request: PlacementRequest,
+    role: PlacementRole,
     max_moves: usize,
 }
 
 impl Goal<'_> {
     /// Moves instances until `node` can run the pending one: first those in its way, and then its anchors.
-    fn clear(&self, search: &mut Search<'_>, budget: &mut Budget<'_>, node: NodeId) -> Option<Vec<Relocation>> {
+    fn clear(
+        &self,
+        search: &mut Search<'_>,
+        budget: &mut DisruptionBudgets<'_>,
+        node: NodeId,
+    ) -> Option<Vec<Relocation>> {
         let state = search.state;
 
         // Only running instances are moved, so a standby or an unplaced instance that holds the node rules it out.
@@ -59,7 +66,8 @@ impl Goal<'_> {
         }
 
         // The anchors that are elsewhere must come to the node, and need room there too.
-        let mut needed = Request { requirements: self.request.requirements.clone(), resources: self.request.resources };
+        let mut needed =
+            PlacementRequest { requirements: self.request.requirements.clone(), resources: self.request.resources };
         let mut joining = Vec::new();
         for (vm, _) in neighbours.anchors().iter().filter(|(_, nodes)| !nodes.contains(&node)) {
             let anchor = desired_instances(state, vm).find_map(|(id, _)| Movable::of(search, id))?;
@@ -76,7 +84,8 @@ impl Goal<'_> {
         moves.extend(self.free_capacity(search, budget, node, &needed)?);
 
         for anchor in joining {
-            if !search.fits(anchor.id, node, &Request::of(state, anchor.id, &anchor.spec), Role::Free) {
+            if !search.fits(anchor.id, node, &PlacementRequest::of(state, anchor.id, &anchor.spec), PlacementRole::Free)
+            {
                 return None;
             }
             moves.push(self.relocate(search, budget, &anchor, node)?);
@@ -89,9 +98,9 @@ impl Goal<'_> {
     fn free_capacity(
         &self,
         search: &mut Search<'_>,
-        budget: &mut Budget<'_>,
+        budget: &mut DisruptionBudgets<'_>,
         node: NodeId,
-        needed: &Request,
+        needed: &PlacementRequest,
     ) -> Option<Vec<Relocation>> {
         let state = search.state;
         let mut movable: Vec<Movable<'_>> = Vec::new();
@@ -119,7 +128,12 @@ impl Goal<'_> {
         Some(moves)
     }
 
-    fn evict(&self, search: &mut Search<'_>, budget: &mut Budget<'_>, other: &Movable<'_>) -> Option<Relocation> {
+    fn evict(
+        &self,
+        search: &mut Search<'_>,
+        budget: &mut DisruptionBudgets<'_>,
+        other: &Movable<'_>,
+    ) -> Option<Relocation> {
         let to = search.try_out(|search| {
             search.close(other.placement.node);
             search.for_instance(other.id)
@@ -130,7 +144,7 @@ impl Goal<'_> {
     fn relocate(
         &self,
         search: &mut Search<'_>,
-        budget: &mut Budget<'_>,
+        budget: &mut DisruptionBudgets<'_>,
         other: &Movable<'_>,
         to: NodeId,
     ) -> Option<Relocation> {
@@ -153,7 +167,7 @@ impl Goal<'_> {
 }
 
 /// Returns whether `node` lacks capacity for `request`, or `None` if it lacks something else.
-fn is_short(search: &Search<'_>, id: &InstanceId, node: NodeId, request: &Request) -> Option<bool> {
+fn is_short(search: &Search<'_>, id: &InstanceId, node: NodeId, request: &PlacementRequest) -> Option<bool> {
     let mut lacks_capacity = false;
     let mut accept = |reason: UnfitReason| {
         lacks_capacity = true;

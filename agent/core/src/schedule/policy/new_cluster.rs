@@ -10,12 +10,12 @@ use blixard_model::types::{Failover, InstanceId, NodeId};
 
 use super::relocation::{self, Goal, Relocation};
 use super::spread::{WAIT_MS, WINDOW_MS};
-use crate::schedule::Clock;
+use crate::schedule::LeaderClock;
 use crate::schedule::placement::host_selection::Search;
 use crate::state::{EpochPhase, Node, Placement, State};
 
 /// Returns whether a listed server has yet to join, or a host that has just joined cannot run the instance yet.
-pub(crate) fn awaits_hosts(state: &State, id: &InstanceId, clock: Clock) -> bool {
+pub(crate) fn awaits_hosts(state: &State, id: &InstanceId, clock: LeaderClock) -> bool {
     let lacks_servers = state.unjoined_servers() > 0;
     let needs_lease =
         LazyCell::new(|| state.desired_spec(id).is_some_and(|spec| state.failover(&spec) == Failover::Automatic));
@@ -26,12 +26,12 @@ pub(crate) fn awaits_hosts(state: &State, id: &InstanceId, clock: Clock) -> bool
 }
 
 /// Returns the hosts that have joined in the last `limit_ms`, if the cluster is new.
-pub(crate) fn joined_within(state: &State, limit_ms: u64, clock: Clock) -> impl Iterator<Item = &Node> {
+pub(crate) fn joined_within(state: &State, limit_ms: u64, clock: LeaderClock) -> impl Iterator<Item = &Node> {
     let is_new = is_new(state, clock);
     state.nodes().values().rev().take_while(move |member| is_new && clock.elapsed_ms(member.joined_at) < limit_ms)
 }
 
-fn is_new(state: &State, clock: Clock) -> bool {
+fn is_new(state: &State, clock: LeaderClock) -> bool {
     state.cluster().is_some_and(|cluster| clock.elapsed_ms(cluster.bootstrapped_at) < WINDOW_MS)
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct LateHosts {
 }
 
 impl LateHosts {
-    pub fn update(&mut self, state: &State, clock: Clock) {
+    pub fn update(&mut self, state: &State, clock: LeaderClock) {
         let may_move = is_new(state, clock) && !state.instances().is_empty();
         if self.after.is_none() || !may_move {
             self.after = state.nodes().keys().next_back().copied();

@@ -10,11 +10,11 @@ use std::ops::ControlFlow;
 use blixard_model::manifest::VmSpec;
 use blixard_model::types::{InstanceId, NodeId, Priority, Resources};
 
-use crate::schedule::maintenance::budget::Budget;
+use crate::schedule::maintenance::budget::DisruptionBudgets;
 use crate::schedule::placement::capacity::Room;
 use crate::schedule::placement::host_selection::Search;
-use crate::schedule::placement::neighbours::{Role, anchors, dependents};
-use crate::schedule::placement::unfit::Request;
+use crate::schedule::placement::neighbours::{PlacementRole, anchors, dependents};
+use crate::schedule::placement::unfit::PlacementRequest;
 use crate::state::{Placement, State};
 
 /// Maximum number of nodes whose victims are compared.
@@ -37,7 +37,7 @@ pub(crate) struct Preemption<'a> {
 /// The nodes in `nominated` are kept for other instances, and the instances in `gone` have been preempted already.
 pub(crate) fn select<'a>(
     search: &mut Search<'a>,
-    budget: &mut Budget<'a>,
+    budget: &mut DisruptionBudgets<'a>,
     id: &InstanceId,
     nominated: &[(NodeId, Resources)],
     gone: &BTreeSet<InstanceId>,
@@ -48,7 +48,7 @@ pub(crate) fn select<'a>(
         return None;
     }
     let spec = state.desired_spec(id).filter(|spec| search.is_startable(id, spec))?;
-    let request = Request::of(state, id, &spec);
+    let request = PlacementRequest::of(state, id, &spec);
 
     let (node, victims) = shortages(search, id, &spec, &request, nominated, gone)
         .into_iter()
@@ -67,13 +67,13 @@ fn shortages<'a>(
     search: &mut Search<'a>,
     id: &InstanceId,
     spec: &VmSpec,
-    request: &Request,
+    request: &PlacementRequest,
     nominated: &[(NodeId, Resources)],
     gone: &BTreeSet<InstanceId>,
 ) -> Vec<Shortage<'a>> {
     let state = search.state;
     let home = state.required_node(id, spec);
-    let ranking = search.ranking(id, if home.is_some() { Role::Bound } else { Role::Free }, None);
+    let ranking = search.ranking(id, if home.is_some() { PlacementRole::Bound } else { PlacementRole::Free }, None);
     let is_victim = |other: &InstanceId| {
         state.placed_priority(other) < spec.priority
             && other.vm != id.vm
@@ -174,7 +174,7 @@ impl<'a> Shortage<'a> {
     }
 
     /// Returns instances whose stop ends the shortage, none of which could be spared.
-    fn victims(self, search: &mut Search<'a>, budget: &Budget<'a>) -> Option<Vec<Victim<'a>>> {
+    fn victims(self, search: &mut Search<'a>, budget: &DisruptionBudgets<'a>) -> Option<Vec<Victim<'a>>> {
         let Self { mut room, needed, mut candidates } = self;
         let fits = |room: Room| needed.fits_in(room.available());
         if fits(room) {

@@ -8,8 +8,8 @@ use blixard_model::types::InstanceId;
 
 use super::making_room;
 use super::relocation::{self, Goal, Loads, Relocation};
-use crate::schedule::Clock;
-use crate::schedule::maintenance::budget::Budget;
+use crate::schedule::LeaderClock;
+use crate::schedule::maintenance::budget::DisruptionBudgets;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::start_order;
 use crate::state::{Placement, State};
@@ -26,10 +26,10 @@ pub fn rebalance(
     state: &State,
     cpu_usage: BTreeMap<InstanceId, u64>,
     max_moves: usize,
-    clock: Clock,
+    clock: LeaderClock,
 ) -> Vec<Relocation> {
     let mut search = Search::new(state);
-    let mut budget = Budget::new(state, clock);
+    let mut budget = DisruptionBudgets::new(state, clock);
     search.reserve_for_moves();
 
     let mut moves = moves_for_pending(&mut search, &mut budget, max_moves);
@@ -57,7 +57,7 @@ pub fn rebalance(
 }
 
 /// Returns up to `max_moves` moves that let pending instances start, and reserves their capacity.
-fn moves_for_pending(search: &mut Search<'_>, budget: &mut Budget<'_>, max_moves: usize) -> Vec<Relocation> {
+fn moves_for_pending(search: &mut Search<'_>, budget: &mut DisruptionBudgets<'_>, max_moves: usize) -> Vec<Relocation> {
     let state = search.state;
     let pending = state.unplaced_instances(None).map(|(_, id)| id).filter(|id| !state.is_spare(id));
 
@@ -103,10 +103,10 @@ impl Candidate<'_> {
 /// Returns the best move of an instance, if it is running and may make that move.
 fn candidate<'a>(
     search: &mut Search<'a>,
-    budget: &mut Budget<'_>,
+    budget: &mut DisruptionBudgets<'_>,
     loads: &Loads,
     id: &InstanceId,
-    clock: Clock,
+    clock: LeaderClock,
 ) -> Option<Candidate<'a>> {
     let state = search.state;
     let placement = relocation::settled_placement(state, id)?;

@@ -8,16 +8,16 @@ use std::collections::BTreeMap;
 
 use blixard_model::command::RelocationReason;
 use blixard_model::manifest::{LiveMode, Strategy, VmSpec};
-use blixard_model::migration::Outcome;
+use blixard_model::migration::MigrationOutcome;
 use blixard_model::replication::CopyState;
 use blixard_model::types::{InstanceId, NodeId};
 
 use crate::schedule::maintenance::migrations::{blocked_reason, live_mode, target_blocked_reason};
 use crate::schedule::placement::capacity::Room;
 use crate::schedule::placement::host_selection::Search;
-use crate::schedule::placement::neighbours::{Role, anchors, dependents};
+use crate::schedule::placement::neighbours::{PlacementRole, anchors, dependents};
 use crate::schedule::placement::ranking::{Rank, Ranking, Spread};
-use crate::schedule::placement::unfit::Request;
+use crate::schedule::placement::unfit::PlacementRequest;
 use crate::state::{Placement, Rollout, State};
 
 /// By how many thousandths a move for balance or load must leave its target below the former level of its source.
@@ -121,7 +121,7 @@ struct Targets<'a> {
     ready_standby: Option<(Rank, Room)>,
     /// Whether nodes without a copy count too, because the instance has no volumes or they may be copied.
     is_free: bool,
-    request: Request,
+    request: PlacementRequest,
     ranking: Ranking<'a>,
     spread: Spread<'a>,
 }
@@ -138,7 +138,7 @@ impl<'a> Targets<'a> {
         let instance = &state.instances()[id];
 
         let avoided = instance.avoided_node(spec.runners.get(usize::from(id.replica)));
-        let ranking = search.ranking(id, Role::Free, avoided);
+        let ranking = search.ranking(id, PlacementRole::Free, avoided);
         let mut spread = search.spread(&id.vm);
         spread.remove(placement.node);
         let rank_on = |room: Room| ranking.rank(&spread, room.node, &state.nodes()[&room.node], room.available());
@@ -152,7 +152,7 @@ impl<'a> Targets<'a> {
             standby: state.standby(id).map(|standby| standby.node),
             ready_standby: ready_standby(search, id).map(|room| (rank_on(room), room)),
             is_free: placement.request.disk_mib == 0 || (may_copy && instance.volumes().exist),
-            request: Request::of(state, id, spec),
+            request: PlacementRequest::of(state, id, spec),
             ranking,
             spread,
         })
@@ -249,6 +249,8 @@ pub(crate) fn is_live(
     match live_mode(state, id, spec.migration.live) {
         LiveMode::Never => Some(false),
         LiveMode::Always => is_possible.then_some(true),
-        LiveMode::Auto => Some(is_possible && !matches!(state.last_migration(id), Some(Outcome::Failed { .. }))),
+        LiveMode::Auto => {
+            Some(is_possible && !matches!(state.last_migration(id), Some(MigrationOutcome::Failed { .. })))
+        }
     }
 }

@@ -5,7 +5,7 @@
 
 use blixard_model::types::{Availability, InstanceId, Need, Timestamp};
 
-use crate::schedule::{Clock, UnfitReason};
+use crate::schedule::{LeaderClock, UnfitReason};
 use crate::state::{Node, State};
 
 /// For a host to look for what it already has.
@@ -16,7 +16,7 @@ const SETUP_MS: u64 = 5 * 1000;
 const SWITCH_MS: u64 = 60 * 1000;
 
 /// Returns whether a new instance waits. `is_crowded` is whether it would otherwise join another replica.
-pub(crate) fn delay_placement(state: &State, id: &InstanceId, is_crowded: bool, clock: Clock) -> bool {
+pub(crate) fn delay_placement(state: &State, id: &InstanceId, is_crowded: bool, clock: LeaderClock) -> bool {
     if !may_be_awaited(state, clock) || state.instances()[id].transit().from.is_some() {
         return false;
     }
@@ -30,18 +30,18 @@ pub(crate) fn delay_placement(state: &State, id: &InstanceId, is_crowded: bool, 
 
 /// Returns whether a host that has just booted is still setting up its networks. All placements wait for it, so that
 /// none overtakes a higher priority.
-pub(crate) fn delay_all_placements(state: &State, clock: Clock) -> bool {
+pub(crate) fn delay_all_placements(state: &State, clock: LeaderClock) -> bool {
     let mut networks = state.needs().iter().filter(|need| need.is_network());
     networks.any(|need| hosts(state).any(|host| is_within(host.booted_at, wait_ms(host, need, false), clock)))
 }
 
 /// Returns whether a running instance stays for now, because its host may be about to report what it lacks.
-pub(crate) fn delay_move(state: &State, obstacle: &UnfitReason, clock: Clock) -> bool {
+pub(crate) fn delay_move(state: &State, obstacle: &UnfitReason, clock: LeaderClock) -> bool {
     matches!(obstacle, UnfitReason::Lacks(_)) && is_within(state.manifest_applied_at(), SETUP_MS, clock)
 }
 
 /// Returns whether a placement may be waiting since the last manifest. The margin allows for a pass after the wait.
-pub(crate) fn may_be_awaited(state: &State, clock: Clock) -> bool {
+pub(crate) fn may_be_awaited(state: &State, clock: LeaderClock) -> bool {
     !state.needs().is_empty() && is_within(state.manifest_applied_at(), 2 * SWITCH_MS, clock)
 }
 
@@ -60,6 +60,6 @@ fn hosts(state: &State) -> impl Iterator<Item = &Node> {
     state.alive_nodes().map(|node| &state.nodes()[&node])
 }
 
-fn is_within(since: Option<Timestamp>, limit_ms: u64, clock: Clock) -> bool {
+fn is_within(since: Option<Timestamp>, limit_ms: u64, clock: LeaderClock) -> bool {
     since.is_some_and(|at| clock.elapsed_ms(at) < limit_ms)
 }

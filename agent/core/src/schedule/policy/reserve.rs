@@ -11,11 +11,11 @@ use blixard_model::types::{InstanceId, NodeId, Resources};
 
 use super::loss::{self, Outage};
 use crate::membership::Voters;
-use crate::schedule::Clock;
+use crate::schedule::LeaderClock;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::anchors;
 use crate::schedule::placement::placing;
-use crate::state::{Admission, QueueOrder, State};
+use crate::state::{QueueOrder, ReserveAdmission, State};
 
 /// Maximum number of instances that are checked together.
 const MAX_BATCH: usize = 128;
@@ -24,7 +24,7 @@ type QueuePosition = (QueueOrder, InstanceId);
 
 /// The progress of admission control in one pass.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Reserve {
+pub(crate) struct FailoverReserve {
     /// The last unplaced instance that is deferred or has no node.
     after: Option<QueuePosition>,
     batch_size: usize,
@@ -33,13 +33,13 @@ pub(crate) struct Reserve {
     pub is_finished: bool,
 }
 
-impl Reserve {
+impl FailoverReserve {
     pub const fn new() -> Self {
         Self { after: None, batch_size: MAX_BATCH, checked: None, is_finished: false }
     }
 
     /// Returns the next decisions. Placing a batch finishes the stage, so that the next pass handles failures first.
-    pub fn decide(&mut self, search: &mut Search<'_>, clock: Clock, budget: usize) -> Vec<Command> {
+    pub fn decide(&mut self, search: &mut Search<'_>, clock: LeaderClock, budget: usize) -> Vec<Command> {
         let state = search.state;
         let mut decisions = Vec::new();
         search.reserve_for_moves();
@@ -82,7 +82,7 @@ impl Reserve {
     fn batch(
         &self,
         search: &mut Search<'_>,
-        clock: Clock,
+        clock: LeaderClock,
         budget: usize,
     ) -> (Vec<(InstanceId, NodeId)>, Option<QueuePosition>) {
         let state = search.state;
@@ -122,7 +122,7 @@ impl Reserve {
         &mut self,
         search: &mut Search<'_>,
         batch: &[(InstanceId, NodeId)],
-        clock: Clock,
+        clock: LeaderClock,
         budget: usize,
     ) -> Check {
         let state = search.state;
@@ -169,11 +169,11 @@ struct Trial<'a> {
     selections: Vec<(&'a InstanceId, NodeId, Resources)>,
     /// The work of selecting the batch once, in units of the scheduler's budget.
     cost: usize,
-    clock: Clock,
+    clock: LeaderClock,
 }
 
 impl<'a> Trial<'a> {
-    fn of(state: &State, batch: &'a [(InstanceId, NodeId)], clock: Clock) -> Self {
+    fn of(state: &State, batch: &'a [(InstanceId, NodeId)], clock: LeaderClock) -> Self {
         let selections =
             batch.iter().filter_map(|(id, node)| Some((id, *node, state.request(&state.desired_spec(id)?)))).collect();
         Self { selections, cost: 1 + batch.len() / 8, clock }
@@ -193,14 +193,14 @@ impl<'a> Trial<'a> {
 }
 
 /// Returns the instances that the loss of `gone` would leave down for lack of capacity.
-fn without_capacity(search: &mut Search<'_>, gone: NodeId, clock: Clock) -> BTreeSet<InstanceId> {
+fn without_capacity(search: &mut Search<'_>, gone: NodeId, clock: LeaderClock) -> BTreeSet<InstanceId> {
     let outages = loss::estimate(search, gone, clock).outages.into_iter();
     let short = outages.filter(|(_, outage)| matches!(outage, Outage::NoCapacity(_) | Outage::Preempted(_)));
     short.map(|(id, _)| id).collect()
 }
 
 fn deferring_node(state: &State, id: &InstanceId) -> Option<NodeId> {
-    if let Admission::Deferred(node) = state.scheduling_record(id).admission { Some(node) } else { None }
+    if let ReserveAdmission::Deferred(node) = state.scheduling_record(id).admission { Some(node) } else { None }
 }
 
 enum Check {

@@ -9,9 +9,9 @@ use blixard_model::command::{Command, InstancePhase};
 use blixard_model::types::{Availability, InstanceId, NodeId};
 
 use super::new_cluster;
-use crate::schedule::maintenance::budget::Budget;
+use crate::schedule::maintenance::budget::DisruptionBudgets;
 use crate::schedule::placement::host_selection::Search;
-use crate::schedule::{Clock, stop_for};
+use crate::schedule::{LeaderClock, stop_for};
 use crate::state::{Instance, Node, Rollout, State};
 
 /// How long after a host's boot a second replica waits for other hosts.
@@ -20,7 +20,7 @@ pub(crate) const WAIT_MS: u64 = 30 * 1000;
 pub(crate) const WINDOW_MS: u64 = 60 * 60 * 1000;
 
 /// Returns whether an instance should wait for another host instead of joining a replica on `node`.
-pub(crate) fn awaits_other_hosts(state: &State, node: NodeId, clock: Clock) -> bool {
+pub(crate) fn awaits_other_hosts(state: &State, node: NodeId, clock: LeaderClock) -> bool {
     let rebooted = state.rolling_reboot().and_then(|reboots| reboots.current);
     let is_returning = |(id, member): (&NodeId, &Node)| {
         let is_away = match member.availability {
@@ -35,14 +35,14 @@ pub(crate) fn awaits_other_hosts(state: &State, node: NodeId, clock: Clock) -> b
 }
 
 /// Returns whether a provisionally placed instance may still move.
-pub(crate) fn is_due(state: &State, clock: Clock) -> bool {
+pub(crate) fn is_due(state: &State, clock: LeaderClock) -> bool {
     state.provisional_instances(None).next().is_some()
         && state.rolling_reboot().is_none()
         && state.nodes().keys().any(|node| has_booted_within(state, *node, WINDOW_MS, clock))
 }
 
 /// Returns whether any host has booted or joined so recently that instances may be waiting for others.
-pub(crate) fn may_be_waiting(state: &State, clock: Clock) -> bool {
+pub(crate) fn may_be_waiting(state: &State, clock: LeaderClock) -> bool {
     // The margin allows for one more pass after the wait has ended.
     state.nodes().keys().any(|node| has_booted_within(state, *node, 2 * WAIT_MS, clock))
         || new_cluster::joined_within(state, 2 * WAIT_MS, clock).next().is_some()
@@ -51,9 +51,9 @@ pub(crate) fn may_be_waiting(state: &State, clock: Clock) -> bool {
 /// Returns the decision to move a provisionally placed instance, if that improves the spread.
 pub(crate) fn next_move(
     search: &mut Search<'_>,
-    budget: &mut Budget<'_>,
+    budget: &mut DisruptionBudgets<'_>,
     id: &InstanceId,
-    clock: Clock,
+    clock: LeaderClock,
 ) -> Option<Command> {
     let state = search.state;
     let placement = state.placement(id)?;
@@ -78,6 +78,6 @@ pub(crate) fn next_move(
     Some(stop_for(state, id, placement, Some(to)))
 }
 
-fn has_booted_within(state: &State, node: NodeId, limit_ms: u64, clock: Clock) -> bool {
+fn has_booted_within(state: &State, node: NodeId, limit_ms: u64, clock: LeaderClock) -> bool {
     state.nodes().get(&node).and_then(|member| member.booted_at).is_some_and(|at| clock.elapsed_ms(at) < limit_ms)
 }

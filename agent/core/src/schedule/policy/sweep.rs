@@ -12,12 +12,12 @@ use blixard_model::types::{InstanceId, NodeId};
 
 use super::new_cluster::LateHosts;
 use super::relocation::{self, Goal, Loads, Relocation};
-use crate::schedule::maintenance::budget::{Budget, Readiness, readiness};
+use crate::schedule::maintenance::budget::{DisruptionBudgets, ReplicaReadiness, readiness};
 use crate::schedule::placement::host_selection::Search;
-use crate::schedule::placement::neighbours::{Neighbours, Role, Tenancy};
+use crate::schedule::placement::neighbours::{Neighbours, PlacementRole, Tenancy};
 use crate::schedule::placement::start_order;
 use crate::schedule::placement::unfit_standbys::UnfitStandbys;
-use crate::schedule::{Clock, stop_for};
+use crate::schedule::{LeaderClock, stop_for};
 use crate::state::{Placement, State};
 
 /// How long a node must have been up and reachable to receive an optional move.
@@ -64,7 +64,7 @@ impl Sweep {
     }
 
     /// Examines instances until one needs a decision, or the budget is used up.
-    pub fn decide(&mut self, search: &mut Search<'_>, clock: Clock, budget: usize) -> Option<Command> {
+    pub fn decide(&mut self, search: &mut Search<'_>, clock: LeaderClock, budget: usize) -> Option<Command> {
         let is_quiet = is_quiet(search.state);
         while search.examined < budget {
             search.examined += 1;
@@ -116,13 +116,13 @@ fn decide(
     id: &InstanceId,
     is_quiet: bool,
     late_hosts: LateHosts,
-    clock: Clock,
+    clock: LeaderClock,
 ) -> Result<Option<Command>, Postponed> {
     let state = search.state;
     let Some(placement) = relocation::settled_placement(state, id) else { return Ok(None) };
 
     if state.rules(&id.vm).is_some() {
-        let neighbours = search.ranking(id, Role::Bound, None).neighbours;
+        let neighbours = search.ranking(id, PlacementRole::Bound, None).neighbours;
         if neighbours.violation(placement.node).is_some() {
             return enforce(search, id, placement, clock);
         }
@@ -139,7 +139,7 @@ fn decide(
     }
     let Some(found) = optional_move(search, id, placement, late_hosts) else { return Ok(None) };
 
-    let is_ready = state.vm(&id.vm).is_some_and(|vm| readiness(state, id, &vm.spec, clock) == Readiness::Ready);
+    let is_ready = state.vm(&id.vm).is_some_and(|vm| readiness(state, id, &vm.spec, clock) == ReplicaReadiness::Ready);
     if !is_ready || !is_stable(state, found.to, clock) {
         return Err(Postponed);
     }
@@ -161,7 +161,7 @@ fn optional_move(
 }
 
 /// Returns whether a node has been up and reachable for long enough to receive an optional move.
-fn is_stable(state: &State, node: NodeId, clock: Clock) -> bool {
+fn is_stable(state: &State, node: NodeId, clock: LeaderClock) -> bool {
     let reachable_since = state.node_liveness(node).map(|liveness| liveness.since);
     let booted_at = state.nodes()[&node].booted_at;
     [reachable_since, booted_at].into_iter().flatten().all(|since| clock.least_elapsed_ms(since) >= STABLE_MS)
@@ -184,7 +184,7 @@ fn enforce(
     search: &mut Search<'_>,
     id: &InstanceId,
     placement: &Placement,
-    clock: Clock,
+    clock: LeaderClock,
 ) -> Result<Option<Command>, Postponed> {
     let state = search.state;
     search.reserve_for_moves();
@@ -193,7 +193,7 @@ fn enforce(
         Some(_) if state.migrating_instances(None).next().is_some() => Ok(None),
         Some(found) => start(state, found, placement, clock).map(Some),
         None if state.runs_everywhere(&id.vm) && placement.request.disk_mib == 0 => {
-            Budget::new(state, clock).check(id).map_err(|_| Postponed)?;
+            DisruptionBudgets::new(state, clock).check(id).map_err(|_| Postponed)?;
             Ok(Some(stop_for(state, id, placement, None)))
         }
         None => Ok(None),
@@ -210,8 +210,8 @@ fn replace_standby(
 ) -> Option<Command> {
     let state = search.state;
     let is_blocked =
-        |node| neighbours.conflict(node, Role::Bound).is_some_and(|(tenancy, _)| tenancy == Tenancy::Running);
-    let owner = match neighbours.conflict(placement.node, Role::Free) {
+        |node| neighbours.conflict(node, PlacementRole::Bound).is_some_and(|(tenancy, _)| tenancy == Tenancy::Running);
+    let owner = match neighbours.conflict(placement.node, PlacementRole::Free) {
         Some((Tenancy::Standby, other)) => other,
         _ => state.standby(id).filter(|standby| is_blocked(standby.node)).map(|_| id)?,
     };
@@ -221,14 +221,14 @@ fn replace_standby(
     Some(Command::DecideStandby { instance: owner.clone(), decision: StandbyDecision::Assign(node) })
 }
 
-fn start(state: &State, found: Relocation, placement: &Placement, clock: Clock) -> Result<Command, Postponed> {
+fn start(state: &State, found: Relocation, placement: &Placement, clock: LeaderClock) -> Result<Command, Postponed> {
     let Relocation { instance, from, to, reason, is_live, .. } = found;
     let is_too_soon = state.scheduling_record(&instance).last_relocation.is_some_and(|(target, at)| match reason {
         RelocationReason::Balance | RelocationReason::Load => clock.elapsed_ms(at) < BALANCE_INTERVAL_MS,
         _ => target != from && clock.elapsed_ms(at) < RETRY_MS,
     });
     let may_restart = || {
-        Budget::new(state, clock).check(&instance).is_ok()
+        DisruptionBudgets::new(state, clock).check(&instance).is_ok()
             && start_order::unready_vm(state, &instance, to, clock).is_none()
     };
     if is_too_soon || !(is_live || may_restart()) {

@@ -414,7 +414,7 @@ fn an_update_times_out_only_after_the_last_progress_of_its_snapshot() {
     fixture.settle();
     assert_eq!(releases(&fixture), "b");
     let now = Timestamp(200 * MINUTE_MS);
-    let fails = |clock: Clock, snapshots| {
+    let fails = |clock: LeaderClock, snapshots| {
         let mut pass = Pass::at(clock);
         pass.set_jobs(snapshots);
         let decisions = pass.decide(&fixture.state, usize::MAX);

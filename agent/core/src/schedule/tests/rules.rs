@@ -213,7 +213,8 @@ fn a_failback_migrates_live_and_restarts_the_guest_after_a_failure_and_a_delay()
     assert_eq!(fixture.decisions(), relocate(true));
     fixture.settle();
     assert_eq!(fixture.migration().to, NodeId(3));
-    let decision = blixard_model::migration::Decision::Abort(blixard_model::migration::Failure::TimedOut);
+    let decision =
+        blixard_model::migration::MigrationDecision::Abort(blixard_model::migration::MigrationFailure::TimedOut);
     fixture.decide(Command::DecideMigration { instance: id(DB), decision });
     assert_eq!(fixture.decisions(), []);
     fixture.pass_time(300);

@@ -21,7 +21,7 @@ use blixard_model::refusal::Refusal;
 use blixard_model::types::{Hash, NodeId, RotationStep, SecretId};
 use serde::{Deserialize, Serialize};
 
-use crate::state::{Cluster, State};
+use crate::state::{ClusterRecord, State};
 
 /// A CA rotation in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ pub enum OtherCa {
     Outgoing { certificate: Vec<u8> },
 }
 
-impl Cluster {
+impl ClusterRecord {
     /// Returns the trusted CA certificates in DER, the issuing CA's first.
     pub fn authorities(&self) -> Vec<&[u8]> {
         let other = self.rotation.as_ref().map(|rotation| match &rotation.other {
@@ -69,7 +69,7 @@ impl Cluster {
 impl State {
     /// Returns the nodes that have not acknowledged the current rotation step.
     pub fn nodes_pending_rotation(&self) -> impl Iterator<Item = NodeId> {
-        let wanted = self.cluster.as_ref().and_then(Cluster::rotation_step);
+        let wanted = self.cluster.as_ref().and_then(ClusterRecord::rotation_step);
         self.nodes.iter().filter(move |(_, node)| node.rotation_step < wanted).map(|(id, _)| *id)
     }
 
@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(fixture.propose(Command::ReportRotation { node: NodeId(node), step }), Reply::Done);
     }
 
-    fn cluster(fixture: &Fixture) -> &Cluster {
+    fn cluster(fixture: &Fixture) -> &ClusterRecord {
         fixture.state.cluster().unwrap()
     }
 

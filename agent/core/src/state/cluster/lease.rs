@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use crate::state::replay::levels::TRANSIT_SINCE;
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{
-    AbortReason, Admission, ClusterEvent, FinalExit, InstanceEvent, LostReason, NodeEvent, Placement, State,
+    AbortReason, ClusterEvent, FinalExit, InstanceEvent, LostReason, NodeEvent, Placement, ReserveAdmission, State,
 };
 
 #[cfg(test)]
@@ -335,7 +335,7 @@ impl State {
         }
 
         if self.needs_admission(id) && self.is_desired(id) {
-            self.update_scheduling(id, |record| record.admission = Admission::Displaced);
+            self.update_scheduling(id, |record| record.admission = ReserveAdmission::Displaced);
         }
         self.dirty.instances.insert(id.clone());
         self.drop_if_removed(id);

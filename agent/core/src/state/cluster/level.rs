@@ -39,7 +39,7 @@ mod tests {
     use blixard_model::command::{Command, NewNode, Reply};
     use blixard_model::types::{Level, NodeId, NodeRole};
 
-    use crate::state::Table;
+    use crate::state::StateTable;
     use crate::state::tests::{BOOT, Fixture, address, new_node, node_info, vm};
 
     const NEXT: Level = Level(Level::NEWEST.0 + 1);
@@ -70,7 +70,7 @@ mod tests {
         assert_eq!(fixture.state.level(), Some(NEXT));
         let touched = fixture.rows.iter().filter(|(key, row)| before.get(*key) != Some(*row));
         let tables: Vec<_> = touched.map(|((table, _), _)| *table).collect();
-        assert_eq!(tables, [Table::Cluster, Table::Events]);
+        assert_eq!(tables, [StateTable::Cluster, StateTable::Events]);
         assert!(is_refused(&fixture.decide(Command::RaiseLevel { level: NEXT }), "already"));
     }
 

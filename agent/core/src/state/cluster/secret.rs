@@ -11,9 +11,9 @@ use blixard_model::command::{Reply, ResealedKey};
 use blixard_model::refusal::Refusal;
 use blixard_model::types::{Hash, NodeId, SecretId, SecretIds};
 
-use crate::state::{Cluster, Node, OtherCa, State};
+use crate::state::{ClusterRecord, Node, OtherCa, State};
 
-impl Cluster {
+impl ClusterRecord {
     /// Returns the id of the cluster secret that seals the CA key.
     pub fn secret(&self) -> Option<SecretId> {
         SecretId::of_sealed(&self.sealed_ca_key)

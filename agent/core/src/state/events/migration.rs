@@ -1,6 +1,6 @@
 //! The events of a live migration. Add new variants at the end: the position is part of the encoding.
 
-use blixard_model::migration::Failure;
+use blixard_model::migration::MigrationFailure;
 use blixard_model::types::NodeName;
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +10,7 @@ pub enum MigrationEvent {
     Started { to: NodeName },
     HandedOver { from: NodeName },
     Completed { pause_ms: Option<u32>, total_ms: u64 },
-    Failed(Failure),
+    Failed(MigrationFailure),
 }
 
 impl MigrationEvent {

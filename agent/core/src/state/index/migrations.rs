@@ -9,7 +9,7 @@ use super::{ResourceLedger, set};
 use crate::state::{Instance, State};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Migrations {
+pub(super) struct MigrationIndex {
     /// The reservations on the targets.
     pub targets: ResourceLedger<InstanceId>,
     /// The sources, which reserve nothing here.
@@ -17,7 +17,7 @@ pub(super) struct Migrations {
     active: BTreeSet<InstanceId>,
 }
 
-impl Migrations {
+impl MigrationIndex {
     pub fn set(&mut self, id: &InstanceId, instance: Option<&Instance>) {
         let record = instance.and_then(Instance::migrations);
         let current = record.and_then(|record| record.current.as_ref());

@@ -11,7 +11,7 @@ use crate::state::packed::Packed;
 use crate::state::{Instance, State, Vm};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Rules {
+pub(super) struct RuleIndex {
     of: BTreeMap<VmName, Box<PlacementRules>>,
     /// For each VM, the other VMs whose rules name it.
     named_by: BTreeMap<VmName, BTreeSet<VmName>>,
@@ -19,7 +19,7 @@ pub(super) struct Rules {
     enforced: BTreeSet<VmName>,
 }
 
-impl Rules {
+impl RuleIndex {
     pub fn set(&mut self, name: &VmName, vm: Option<&Packed<Vm>>) {
         let rules = vm.filter(|vm| vm.level() >= RULES_SINCE).and_then(|vm| vm.value().spec.placement);
         for other in self.of.remove(name).iter().flat_map(|before| named(before)) {

@@ -1,6 +1,6 @@
-use blixard_model::command::{Command, Entry, InstancePhase, ManifestOrigin, NewNode, NodeInfo, Reply};
+use blixard_model::command::{Command, InstancePhase, LogEntry, ManifestOrigin, NewNode, NodeInfo, Reply};
 use blixard_model::manifest::{HostPorts, PrivateNetwork, VmSpec};
-use blixard_model::network::Endpoint;
+use blixard_model::network::TunnelEndpoint;
 use blixard_model::replication::CopyReport;
 use blixard_model::types::{Hash, NodeRole, Term, TunnelKey};
 
@@ -11,7 +11,10 @@ use crate::state::tests::{Fixture, assert_refused, db, id, manifest, new_node, n
 
 fn registration(node: u64, key: u8, blocked: &[u64]) -> Command {
     let faults = blocked.iter().map(|peer| (NodeId(*peer), PathFault::Blocked)).collect();
-    let tunnel = Some(Box::new(Tunnel { endpoint: Endpoint { key: TunnelKey([key; 32]), port: 7425 }, faults }));
+    let tunnel = Some(Box::new(TunnelRegistration {
+        endpoint: TunnelEndpoint { key: TunnelKey([key; 32]), port: 7425 },
+        faults,
+    }));
     register(node, NodeInfo { tunnel, capabilities: ["network:back".parse().unwrap()].into(), ..node_info() })
 }
 
@@ -59,7 +62,7 @@ fn a_worker_knows_every_host_and_where_each_instance_is() {
 fn a_new_key_reaches_the_workers_and_keeps_the_slot() {
     let mut fixture = cluster(7);
     declare(&mut fixture, "10.80.0.0/24", vm("web", 1));
-    let entry = Entry { at: fixture.later(), decided_in: None, request: None, command: registration(6, 9, &[]) };
+    let entry = LogEntry { at: fixture.later(), decided_in: None, request: None, command: registration(6, 9, &[]) };
     assert!(fixture.state.apply(fixture.index + 1, Term(1), &entry).nodes.contains(&NodeId(7)));
     let peer = &directory_of_worker(&fixture, 7).peers[&NodeId(6)];
     assert_eq!((peer.slot, peer.endpoint.key), (HostSlot(5), TunnelKey([9; 32])));

@@ -1,6 +1,8 @@
-use blixard_model::command::{Command, Entry, InstancePhase, ManifestOrigin, NodeInfo, Reply, ShutdownStep, VmReport};
+use blixard_model::command::{
+    Command, InstancePhase, LogEntry, ManifestOrigin, NodeInfo, Reply, ShutdownStep, VmReport,
+};
 use blixard_model::manifest::VmSpec;
-use blixard_model::network::{Endpoint, Tunnel};
+use blixard_model::network::{TunnelEndpoint, TunnelRegistration};
 use blixard_model::types::{Availability, Failover, LeaseTerms, Term, Timestamp, TunnelKey};
 use serde_json::{Value, json};
 
@@ -179,7 +181,7 @@ fn a_stop_gets_no_more_time_once_every_host_has_finished_its_connections() {
     fixture.propose(Command::Restart { instance: id("web-1"), force: false });
     let host = fixture.placement("web-1").unwrap().node;
     let departure = directory(&fixture).departures.pop_first().unwrap();
-    let mut leave_seconds = |node, departed: &[Departure]| {
+    let mut leave_seconds = |node, departed: &[ServiceDeparture]| {
         report(&mut fixture, node, ServiceReport { departed: departed.iter().cloned().collect(), ..<_>::default() });
         assigned(&fixture, host.0).stop_delays(host)[&id("web-1")].leave_seconds
     };
@@ -210,7 +212,7 @@ fn a_host_that_delays_a_stop_is_notified_when_the_service_changes_or_is_removed(
         fixture.propose(Command::Restart { instance: id("web-1"), force: false });
         let host = fixture.placement("web-1").filter(|placement| placement.stopping).unwrap().node;
         let command = declaration(vm("web", 3), services);
-        let entry = Entry { at: fixture.later(), decided_in: None, request: None, command };
+        let entry = LogEntry { at: fixture.later(), decided_in: None, request: None, command };
         assert!(fixture.state.apply(fixture.index + 1, Term(1), &entry).nodes.contains(&host));
     }
 }
@@ -291,7 +293,8 @@ fn a_drain_moves_the_floating_address_only_after_its_release() {
 fn an_address_leaves_for_a_broken_tunnel_only_if_its_holder_reaches_no_replica() {
     let mut fixture = running(json!({ "web": service() }));
     let faults = [2, 3].map(|peer| (NodeId(peer), PathFault::Blocked)).into();
-    let tunnel = Some(Box::new(Tunnel { endpoint: Endpoint { key: TunnelKey([1; 32]), port: 7425 }, faults }));
+    let tunnel =
+        Some(Box::new(TunnelRegistration { endpoint: TunnelEndpoint { key: TunnelKey([1; 32]), port: 7425 }, faults }));
     fixture.propose(register(1, NodeInfo { tunnel, ..fixture.state.node_info(NodeId(1)).unwrap().clone() }));
     fixture.settle();
     assert!(!fixture.state.holders()[&FLOATING].is_releasing);

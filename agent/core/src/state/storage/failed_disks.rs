@@ -1,7 +1,7 @@
 //! What a node asks of the cluster when the disk with an instance's volumes, or with their copy, returns errors.
 
 use blixard_model::command::Command;
-use blixard_model::replication::{CopyReport, Handover};
+use blixard_model::replication::{CopyReport, VolumeHandover};
 use blixard_model::types::{Failover, InstanceId, NodeId};
 
 use crate::state::State;
@@ -16,7 +16,7 @@ impl State {
         let instance = id.clone();
         if standby.node == node {
             // The last copy stays current, because the disk may recover.
-            let is_spare = self.has_reachable_primary(id) && standby.handover != Some(Handover::OlderCopy);
+            let is_spare = self.has_reachable_primary(id) && standby.handover != Some(VolumeHandover::OlderCopy);
             let report = CopyReport::Invalidate;
             return is_spare.then_some(Command::ReportCopy { node, instance, attempt: standby.attempt, report });
         }

@@ -3,15 +3,15 @@
 
 use blixard_model::command::{MAX_MESSAGE_CHARS, Reply, VolumeDirectory};
 use blixard_model::manifest::VmSpec;
-use blixard_model::migration::Failure;
+use blixard_model::migration::MigrationFailure;
 use blixard_model::refusal::{CopyRefusal, Refusal};
 use blixard_model::replication::{
-    CONTINUITY_SINCE, CopyMode, CopyReport, CopyState, Fate, Handover, Standby, StandbyDecision,
+    CONTINUITY_SINCE, CopyMode, CopyReport, CopyState, Fate, Standby, StandbyDecision, VolumeHandover,
 };
 use blixard_model::types::{Attempt, Generation, InstanceId, NodeId, Resources, Timestamp};
 use blixard_model::unit::Volumes;
 
-use crate::state::dispatch::Stamp;
+use crate::state::dispatch::EntryStamp;
 use crate::state::{CopyEvent, EpochPhase, Instance, InstanceEvent, State};
 
 fn refuse(id: &InstanceId, why: CopyRefusal) -> Refusal {
@@ -79,7 +79,7 @@ impl State {
     ///
     /// Only a new attempt syncs every write. That change waits while the instance may have to continue from the copy.
     pub fn attainable_mode(&self, id: &InstanceId, standby: &Standby, declared: CopyMode) -> CopyMode {
-        let is_needed = standby.handover == Some(Handover::OlderCopy) || !self.has_reachable_primary(id);
+        let is_needed = standby.handover == Some(VolumeHandover::OlderCopy) || !self.has_reachable_primary(id);
         if declared == CopyMode::SyncedReplica && is_needed { standby.mode } else { declared }
     }
 
@@ -184,7 +184,7 @@ impl State {
                 if node == primary || must_keep_current {
                     return Err(stale());
                 }
-                self.assign_standby(id, node, (mode == CopyMode::Move).then_some(Handover::Drain), next)?;
+                self.assign_standby(id, node, (mode == CopyMode::Move).then_some(VolumeHandover::Drain), next)?;
             }
             (_, None) => return Err(stale()),
             (StandbyDecision::Update, Some(standby)) => self.update_standby(id, standby, mode, request, next),
@@ -234,7 +234,7 @@ impl State {
         &mut self,
         id: &InstanceId,
         node: NodeId,
-        handover: Option<Handover>,
+        handover: Option<VolumeHandover>,
         attempt: Attempt,
     ) -> Result<(), Refusal> {
         let (mode, reserved) = self.standby_terms(id).expect("an instance with volumes is declared");
@@ -280,7 +280,7 @@ impl State {
             self.release_superseded(id);
         } else if let Some(previous) = self.previous_standby(id).copied() {
             self.reinstate(id, previous);
-        } else if standby.handover == Some(Handover::OlderCopy) {
+        } else if standby.handover == Some(VolumeHandover::OlderCopy) {
             // The sealed copy is not current.
             self.invalidate_copy(id, standby, next);
         } else {
@@ -302,7 +302,7 @@ impl State {
         if standby.copy.is_current() {
             self.record_copy_event(id, standby.node, CopyEvent::OutOfSync);
         }
-        let handover = standby.handover.filter(|handover| *handover != Handover::OlderCopy);
+        let handover = standby.handover.filter(|handover| *handover != VolumeHandover::OlderCopy);
         self.set_standby(
             id,
             Some(Standby { attempt, copy: CopyState::OutOfSync, handover, continues: None, ..standby }),
@@ -317,7 +317,7 @@ impl State {
             && instance.volumes_on().is_some_and(|primary| self.check_schedulable(primary).is_ok())
             && standby.copy == CopyState::InSync
             && standby.mode != CopyMode::Move
-            && matches!(standby.handover, Some(Handover::Move { force: false, .. }))
+            && matches!(standby.handover, Some(VolumeHandover::Move { force: false, .. }))
     }
 
     /// Applies a host's report. One that is stale, or not that host's to make, is ignored.
@@ -327,7 +327,7 @@ impl State {
         id: &InstanceId,
         attempt: Attempt,
         report: &CopyReport,
-        stamp: Stamp,
+        stamp: EntryStamp,
     ) -> Reply {
         let Some(instance) = self.instances.get(id) else { return Reply::Done };
         let is_primary = instance.volumes_on() == Some(node);
@@ -368,7 +368,7 @@ impl State {
             }
             CopyReport::Failed(why) if is_primary && may_fail => {
                 let why: String = why.chars().take(MAX_MESSAGE_CHARS).collect();
-                self.abort_migration(id, Failure::Error(why.clone()), stamp.at);
+                self.abort_migration(id, MigrationFailure::Error(why.clone()), stamp.at);
                 self.record_copy_event(id, standby.node, CopyEvent::MoveFailed(why));
                 self.release_standby(id, standby, standby.mode, stamp.attempt);
             }
@@ -407,8 +407,8 @@ impl State {
         &mut self,
         id: &InstanceId,
         to: NodeId,
-        handover: Handover,
-        stamp: Stamp,
+        handover: VolumeHandover,
+        stamp: EntryStamp,
     ) -> Result<Reply, Refusal> {
         self.check_none_absent()?;
         let primary = self.primary_of(id)?;
@@ -420,7 +420,7 @@ impl State {
             _ if to == primary => {
                 return Err(Refusal::MoveToSameNode { instance: id.clone(), node: self.node_ref(to) });
             }
-            Some(standby) if standby.handover == Some(Handover::OlderCopy) => {
+            Some(standby) if standby.handover == Some(VolumeHandover::OlderCopy) => {
                 return Err(refuse(id, CopyRefusal::Installing));
             }
             _ if !self.is_alive(primary) && !self.is_current_copy_on(id, to) => {
@@ -434,7 +434,7 @@ impl State {
             _ => self.assign_standby(id, to, Some(handover), stamp.attempt)?,
         }
 
-        self.abort_migration(id, Failure::Cancelled, stamp.at);
+        self.abort_migration(id, MigrationFailure::Cancelled, stamp.at);
         Ok(Reply::Done)
     }
 
@@ -454,7 +454,7 @@ impl State {
         let standby = self.standby(id).copied().ok_or_else(|| refuse(id, CopyRefusal::NoCompleteCopy))?;
         let why = match standby.complete_at {
             _ if self.instances[id].placement.is_some() => CopyRefusal::MayBeRunning,
-            _ if standby.handover == Some(Handover::OlderCopy) => CopyRefusal::Installing,
+            _ if standby.handover == Some(VolumeHandover::OlderCopy) => CopyRefusal::Installing,
             _ if standby.copy.is_current() || self.previous_standby(id).is_some() => CopyRefusal::Current,
             None => CopyRefusal::NoCompleteCopy,
             Some(held) if held != complete_at => CopyRefusal::OtherDate,
@@ -462,7 +462,7 @@ impl State {
                 self.check_capacity(standby.node, Resources::default())?;
                 self.record_copy_event(id, standby.node, CopyEvent::OlderCopyAccepted);
                 self.drop_previous(id);
-                let handover = Some(Handover::OlderCopy);
+                let handover = Some(VolumeHandover::OlderCopy);
                 self.set_standby(id, Some(Standby { attempt, copy: CopyState::Restoring, handover, ..standby }));
                 return Ok(Reply::Done);
             }
@@ -481,9 +481,9 @@ impl State {
     pub(in crate::state) fn succession_after_stop(&self, id: &InstanceId) -> Succession {
         let primary = self.instances.get(id).and_then(Instance::volumes_on);
         let is_planned = match self.standby(id).and_then(|standby| standby.handover) {
-            Some(Handover::Move { force, .. }) => !force,
-            Some(Handover::OlderCopy) => false,
-            Some(Handover::Drain) | None => primary.is_some_and(|primary| self.is_evacuating(primary)),
+            Some(VolumeHandover::Move { force, .. }) => !force,
+            Some(VolumeHandover::OlderCopy) => false,
+            Some(VolumeHandover::Drain) | None => primary.is_some_and(|primary| self.is_evacuating(primary)),
         };
         let is_equal = is_planned && self.has_reachable_primary(id) && self.instances[id].incoming_copy().is_none();
         if is_equal && self.level() >= Some(CONTINUITY_SINCE) { Succession::InSync } else { Succession::Resync }
@@ -527,7 +527,7 @@ impl State {
         let directory = self.directory_entry(previous, id, volumes.since);
         // An existing record may still be that of earlier volumes, so its generation is set too.
         directory.since = volumes.since;
-        directory.abandoned = standby.handover == Some(Handover::OlderCopy);
+        directory.abandoned = standby.handover == Some(VolumeHandover::OlderCopy);
         directory.fate = if directory.abandoned { Fate::Kept } else { Fate::Superseded };
 
         let from = self.nodes[&previous].name.clone();

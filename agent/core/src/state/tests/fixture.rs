@@ -16,8 +16,8 @@ use crate::schedule::schedule;
 pub struct Fixture {
     pub state: State,
     pub index: u64,
-    pub log: Vec<Entry>,
-    pub rows: BTreeMap<(Table, Vec<u8>), Arc<[u8]>>,
+    pub log: Vec<LogEntry>,
+    pub rows: BTreeMap<(StateTable, Vec<u8>), Arc<[u8]>>,
 }
 
 pub const TERM: Term = Term(1);
@@ -105,7 +105,7 @@ impl Fixture {
 
     pub fn apply_at(&mut self, at: Timestamp, decided_in: Option<Term>, command: Command) -> Reply {
         self.index += 1;
-        let entry = Entry { at, decided_in, request: None, command };
+        let entry = LogEntry { at, decided_in, request: None, command };
         let before = self.state.clone();
         let outcome = self.state.apply(self.index, TERM, &entry);
         if outcome.answer.reply.refusal().is_some() {

@@ -55,7 +55,7 @@ pub fn the_servers_are_the_nodes_that_have_a_raft_id(state: &State) {
 
 /// Applies `command` and returns the affected nodes.
 fn nodes(fixture: &mut Fixture, decided_in: Option<Term>, command: Command) -> Vec<u64> {
-    let entry = Entry { at: Timestamp(0), decided_in, request: None, command };
+    let entry = LogEntry { at: Timestamp(0), decided_in, request: None, command };
     fixture.index += 1;
     let outcome = fixture.state.apply(fixture.index, TERM, &entry);
     outcome.nodes.into_iter().map(|node| node.0).collect()

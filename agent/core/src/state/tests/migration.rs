@@ -2,7 +2,9 @@
 
 use blixard_model::command::{Command, InstancePhase, NodeInfo, Reply, VmReport};
 use blixard_model::manifest::VmSpec;
-use blixard_model::migration::{Failure, Migration, Mobility, Outcome, Phase, Report};
+use blixard_model::migration::{
+    AttemptPhase, Migration, MigrationFailure, MigrationOutcome, MigrationReport, Mobility,
+};
 use blixard_model::replication::CopyReport;
 use blixard_model::types::{Level, NodeId};
 
@@ -63,19 +65,19 @@ impl Fixture {
         self.state.migration(&id(DB)).expect("db-0 is migrating").clone()
     }
 
-    pub fn migration_phase(&self) -> Option<Phase> {
+    pub fn migration_phase(&self) -> Option<AttemptPhase> {
         self.state.migration(&id(DB)).map(|migration| migration.phase)
     }
 
-    pub fn migration_failure(&self) -> Option<Failure> {
+    pub fn migration_failure(&self) -> Option<MigrationFailure> {
         match self.state.last_migration(&id(DB))? {
-            Outcome::Failed { failure, .. } => Some(failure.clone()),
-            Outcome::Completed { .. } => None,
+            MigrationOutcome::Failed { failure, .. } => Some(failure.clone()),
+            MigrationOutcome::Completed { .. } => None,
         }
     }
 
     /// Reports on the current migration of `db-0`.
-    pub fn report_migration(&mut self, node: u64, report: Report) {
+    pub fn report_migration(&mut self, node: u64, report: MigrationReport) {
         let node = NodeId(node);
         let instance = id(DB);
         let attempt = self.migration().attempt;
@@ -83,15 +85,17 @@ impl Fixture {
     }
 
     /// Makes the reports that take the migration of `db-0` to `phase`, or to its end.
-    pub fn advance_migration(&mut self, phase: Option<Phase>) {
+    pub fn advance_migration(&mut self, phase: Option<AttemptPhase>) {
         while self.migration_phase() != phase {
             let Migration { from, to, phase, .. } = self.migration();
             let (node, report) = match phase {
-                Phase::Checking => (from, Report::Checked(self.placement(DB).expect("it is placed").unit.runner)),
-                Phase::Preparing => (to, Report::Ready),
-                Phase::Copying => (to, Report::Received),
-                Phase::Aborting => (from, Report::Released),
-                Phase::Activating => (to, Report::Activated { pause_ms: Some(40) }),
+                AttemptPhase::Checking => {
+                    (from, MigrationReport::Checked(self.placement(DB).expect("it is placed").unit.runner))
+                }
+                AttemptPhase::Preparing => (to, MigrationReport::Ready),
+                AttemptPhase::Copying => (to, MigrationReport::Received),
+                AttemptPhase::Aborting => (from, MigrationReport::Released),
+                AttemptPhase::Activating => (to, MigrationReport::Activated { pause_ms: Some(40) }),
             };
             self.report_migration(node.0, report);
             assert_ne!(self.migration_phase(), Some(phase), "the report ends the phase");
@@ -99,7 +103,7 @@ impl Fixture {
     }
 
     /// Requests a migration of `db-0` to node 2, and takes it to `phase`.
-    pub fn migrate_until(&mut self, phase: Phase) {
+    pub fn migrate_until(&mut self, phase: AttemptPhase) {
         assert_eq!(self.migrate(DB, 2), Reply::Done);
         self.settle();
         self.advance_migration(Some(phase));

@@ -1,4 +1,4 @@
-use blixard_model::command::{Command, CommandResponse, Entry, MAX_MESSAGE_CHARS, Reply, Request};
+use blixard_model::command::{Command, CommandResponse, LogEntry, MAX_MESSAGE_CHARS, Reply, RequestIdentity};
 use blixard_model::format;
 use blixard_model::refusal::{Refusal, RefusalReason};
 use blixard_model::types::{ClientId, ClusterId, Level, Term, Timestamp};
@@ -9,9 +9,9 @@ use crate::state::tests::{new_node, vm};
 const TERM: Term = Term(1);
 const LEGACY: &str = "there is no VM web: see `blixard vm ls`";
 
-fn entry(command: Command, sequence: u64) -> Entry {
-    let request = Some(Request::new(ClientId(1), sequence, 1, u64::MAX));
-    Entry { at: Timestamp(0), decided_in: command.is_decision().then_some(TERM), request, command }
+fn entry(command: Command, sequence: u64) -> LogEntry {
+    let request = Some(RequestIdentity::new(ClientId(1), sequence, 1, u64::MAX));
+    LogEntry { at: Timestamp(0), decided_in: command.is_decision().then_some(TERM), request, command }
 }
 
 fn cluster_at(level: u64) -> State {
@@ -25,7 +25,7 @@ fn cluster_at(level: u64) -> State {
     state
 }
 
-fn remove_web(sequence: u64) -> Entry {
+fn remove_web(sequence: u64) -> LogEntry {
     entry(Command::RemoveVm { name: "web".parse().unwrap() }, sequence)
 }
 

@@ -1,6 +1,6 @@
 //! Tests of request deduplication.
 
-use blixard_model::command::{Request, TaskSpec};
+use blixard_model::command::{RequestIdentity, TaskSpec};
 use blixard_model::types::ClientId;
 
 use super::*;
@@ -9,8 +9,9 @@ use super::*;
 fn a_duplicate_request_executes_once_and_gets_the_same_response() {
     let mut fixture = Fixture::of_nodes(1);
     let spec = TaskSpec::new(vec!["true".to_owned()], Resources { cpus: 1, memory_mib: 1, disk_mib: 0 });
-    let request = Request::new(ClientId(1), 1, 1, 1_000);
-    let entry = Entry { at: Timestamp(1), decided_in: None, request: Some(request), command: Command::RunTask(spec) };
+    let request = RequestIdentity::new(ClientId(1), 1, 1, 1_000);
+    let entry =
+        LogEntry { at: Timestamp(1), decided_in: None, request: Some(request), command: Command::RunTask(spec) };
     let first = fixture.state.apply(100, TERM, &entry);
     assert_eq!(first.answer, CommandResponse { index: 100, reply: Reply::Task(TaskId(1)) });
     let again = fixture.state.apply(101, TERM, &entry);

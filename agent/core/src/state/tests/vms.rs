@@ -2,7 +2,7 @@
 
 use blixard_model::command::InstancePhase;
 use blixard_model::manifest::MAX_VMS;
-use blixard_model::migration::Report;
+use blixard_model::migration::MigrationReport;
 
 use super::*;
 
@@ -34,7 +34,7 @@ pub fn no_instance_is_placed_off_its_volumes(state: &State, before: &State, comm
     let is_exchanged = |id| matches!(command, Command::Move { instance, to, abandon_volumes: true, .. } if instance == id && before.has_added_copy(id, *to));
     for id in before.instances.keys().filter(|id| !is_exchanged(*id)) {
         if let (Some(on), Some(after)) = (before.volumes_on(id), state.volumes_on(id)) {
-            let is_received = matches!(command, Command::ReportMigration { report: Report::Received, .. })
+            let is_received = matches!(command, Command::ReportMigration { report: MigrationReport::Received, .. })
                 && before.standby(id).is_some_and(|standby| standby.node == after && standby.copy.is_current());
             assert!(on == after || before.is_promotable(id, after) || is_received, "{id}");
         }
@@ -212,7 +212,7 @@ fn a_redundant_start_or_stop_changes_no_row() {
     fixture.settle();
     for running in [true, false] {
         fixture.propose(run("web", running));
-        let entry = Entry { at: Timestamp(99), decided_in: None, request: None, command: run("web", running) };
+        let entry = LogEntry { at: Timestamp(99), decided_in: None, request: None, command: run("web", running) };
         assert_eq!(fixture.state.apply(fixture.index + 1, TERM, &entry).changes, []);
     }
 }
@@ -244,18 +244,21 @@ fn removing_a_vm_does_not_affect_vms_that_share_its_name_prefix() {
         fixture.propose(put(name, VmSpec { vcpus: 1, memory_mib: 100, ..vm(name, 1) }, None));
     }
     fixture.settle();
-    let entry = Entry { at: Timestamp(99), decided_in: None, request: None, command: remove("web") };
+    let entry = LogEntry { at: Timestamp(99), decided_in: None, request: None, command: remove("web") };
     let changes = fixture.state.apply(fixture.index + 1, TERM, &entry).changes;
-    let rows = changes.iter().filter(|change| change.table != Table::Events);
+    let rows = changes.iter().filter(|change| change.table != StateTable::Events);
     let touched: Vec<_> = rows.map(|change| (change.table, &*change.key)).collect();
-    assert_eq!(touched, [(Table::Vms, &b"web"[..]), (Table::Placements, b"web-0"), (Table::Releases, b"web")]);
+    assert_eq!(
+        touched,
+        [(StateTable::Vms, &b"web"[..]), (StateTable::Placements, b"web-0"), (StateTable::Releases, b"web")]
+    );
 }
 
 #[test]
 fn at_the_vm_limit_creation_is_refused_and_replacement_is_allowed() {
     let mut state = Fixture::of_nodes(1).state;
     let mut propose = |command| {
-        let entry = Entry { at: Timestamp(99), decided_in: None, request: None, command };
+        let entry = LogEntry { at: Timestamp(99), decided_in: None, request: None, command };
         state.apply(100, TERM, &entry).answer.reply
     };
     for number in 0..MAX_VMS {
@@ -287,7 +290,7 @@ fn the_vm_header_matches_the_fully_decoded_vm() {
 #[test]
 fn an_instance_has_a_row_once_it_was_placed() {
     let mut fixture = Fixture::of_nodes(1);
-    let rows = |fixture: &Fixture| fixture.rows.keys().filter(|(table, _)| *table == Table::Placements).count();
+    let rows = |fixture: &Fixture| fixture.rows.keys().filter(|(table, _)| *table == StateTable::Placements).count();
     fixture.declare(&[("web", vm("web", 2))]);
     assert_eq!((rows(&fixture), fixture.state.instances().len()), (0, 2));
     fixture.settle();

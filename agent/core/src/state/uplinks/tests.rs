@@ -1,10 +1,10 @@
-use blixard_model::command::{Command, Entry, InstancePhase, ManifestOrigin, NodeInfo};
+use blixard_model::command::{Command, InstancePhase, LogEntry, ManifestOrigin, NodeInfo};
 use blixard_model::manifest::VmSpec;
 use blixard_model::types::Term;
 use serde_json::json;
 
 use super::*;
-use crate::schedule::Budget;
+use crate::schedule::DisruptionBudgets;
 use crate::state::tests::{Fixture, id, manifest, node_info, register, vm};
 
 fn registration(node: u64, unplugged: Option<&str>) -> Command {
@@ -92,7 +92,7 @@ fn hosts_forward_across_a_pulled_cable_only_as_a_last_resort() {
 fn workers_learn_of_a_pulled_cable() {
     let mut fixture = with_service(7);
     let command = registration(6, Some(DEFAULT_LAN));
-    let entry = Entry { at: fixture.later(), decided_in: None, request: None, command };
+    let entry = LogEntry { at: fixture.later(), decided_in: None, request: None, command };
     assert!(fixture.state.apply(fixture.index + 1, Term(1), &entry).nodes.contains(&NodeId(7)));
 }
 
@@ -102,7 +102,7 @@ fn the_budget_protects_the_only_replica_that_clients_reach() {
     fixture.pass_time(60);
     for (unplugged, expected) in [("web-0", [true, false]), ("web-1", [true, true])] {
         fixture.propose(registration(fixture.node_of(unplugged).unwrap(), Some(DEFAULT_LAN)));
-        let mut budget = Budget::new(&fixture.state, fixture.now().into());
+        let mut budget = DisruptionBudgets::new(&fixture.state, fixture.now().into());
         assert_eq!(["web-0", "web-1"].map(|replica| budget.check(&id(replica)).is_ok()), expected);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use blixard_model::manifest::{Networks, VmSpec};
+use blixard_model::manifest::{LanRanges, VmSpec};
 use blixard_model::refusal::Refusal;
 use blixard_model::types::{AddressRange, Failover, Generation, InstanceId, NodeId};
 use blixard_model::unit::{UnitAddresses, VmUnit};
@@ -30,7 +30,7 @@ pub enum Reservation {
 
 /// The addresses that no VM may have, even if a range contains them.
 pub struct ReservedAddresses<'a> {
-    networks: &'a Networks,
+    networks: &'a LanRanges,
     pub hosts: BTreeMap<IpAddr, NodeId>,
 }
 
@@ -64,8 +64,8 @@ impl State {
     }
 
     /// Returns the LANs in which the cluster assigns addresses.
-    pub fn networks(&self) -> &Networks {
-        const NONE: &Networks = &Networks::new();
+    pub fn networks(&self) -> &LanRanges {
+        const NONE: &LanRanges = &LanRanges::new();
         self.manifest_outline().map_or(NONE, |manifest| &manifest.networks)
     }
 

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use blixard_model::author::{AUTHORS_SINCE, Author, Revision, bounded};
-use blixard_model::command::{Command, Entry};
+use blixard_model::command::{Command, LogEntry};
 use blixard_model::format;
 use blixard_model::health::Health;
 use blixard_model::manifest::VmSpec;
@@ -195,7 +195,7 @@ impl State {
     }
 
     /// Returns the author of an entry. A user's name is that of the audit action, which the API has authenticated.
-    pub(in crate::state) fn author_of(&self, entry: &Entry) -> Author {
+    pub(in crate::state) fn author_of(&self, entry: &LogEntry) -> Author {
         if self.level() < Some(AUTHORS_SINCE) {
             return Author::default();
         }

@@ -6,7 +6,7 @@
 use blixard_model::command::InstancePhase;
 use blixard_model::format;
 use blixard_model::manifest::VmSpec;
-use blixard_model::migration::Migrations;
+use blixard_model::migration::InstanceMigrations;
 use blixard_model::replication::Standby;
 use blixard_model::types::{Attempt, Exit, Generation, InstanceId, NodeId, StorePath, Timestamp};
 use blixard_model::unit::Volumes;
@@ -54,7 +54,7 @@ pub(in crate::state) struct InstanceExtras {
     #[serde(with = "format::since_7")]
     pub incoming_copy: Option<Attempt>,
     #[serde(with = "format::since_7")]
-    pub migrations: Option<Box<Migrations>>,
+    pub migrations: Option<Box<InstanceMigrations>>,
     #[serde(with = "format::since_7")]
     pub scheduling: SchedulingRecord,
     /// The standby that `standby` replaces. Its copy is current, and that of `standby` is not.
@@ -175,7 +175,7 @@ impl Instance {
         self.extras.as_ref()?.incoming_copy
     }
 
-    pub fn migrations(&self) -> Option<&Migrations> {
+    pub fn migrations(&self) -> Option<&InstanceMigrations> {
         self.extras.as_ref()?.migrations.as_deref()
     }
 

@@ -4,12 +4,15 @@ use std::num::NonZeroU32;
 
 use blixard_model::command::Reply;
 use blixard_model::manifest::LiveMode;
-use blixard_model::migration::{Decision, Failure, Migration, Migrations, Outcome, Phase, Report, Request};
+use blixard_model::migration::{
+    AttemptPhase, InstanceMigrations, Migration, MigrationDecision, MigrationFailure, MigrationOutcome,
+    MigrationReport, MigrationRequest,
+};
 use blixard_model::refusal::{MigrationRefusal, Refusal};
-use blixard_model::replication::{CopyState, Handover};
+use blixard_model::replication::{CopyState, VolumeHandover};
 use blixard_model::types::{Attempt, Failover, Generation, InstanceId, NodeId, Resources, Timestamp};
 
-use crate::state::dispatch::Stamp;
+use crate::state::dispatch::EntryStamp;
 use crate::state::storage::standby::Succession;
 use crate::state::{InstanceEvent, MigrationEvent, Placement, State};
 
@@ -22,11 +25,11 @@ impl State {
         self.instances.get(id)?.migrations()?.current.as_ref()
     }
 
-    pub fn migration_request(&self, id: &InstanceId) -> Option<Request> {
+    pub fn migration_request(&self, id: &InstanceId) -> Option<MigrationRequest> {
         self.instances.get(id)?.migrations()?.request
     }
 
-    pub fn last_migration(&self, id: &InstanceId) -> Option<&Outcome> {
+    pub fn last_migration(&self, id: &InstanceId) -> Option<&MigrationOutcome> {
         self.instances.get(id)?.migrations()?.last.as_ref()
     }
 
@@ -48,19 +51,19 @@ impl State {
     }
 
     /// Returns why a migration can no longer be handed over.
-    pub fn handover_failure(&self, id: &InstanceId, migration: &Migration) -> Option<Failure> {
+    pub fn handover_failure(&self, id: &InstanceId, migration: &Migration) -> Option<MigrationFailure> {
         let failover = self.running_placement(id).map(|placement| placement.unit.failover);
         let has_lease = failover == Some(Failover::Manual) || self.check_armed(migration.to, migration.epoch).is_ok();
         let copy = self.standby(id).filter(|standby| standby.node == migration.to && standby.copy.is_current());
         if failover.is_none() {
-            Some(Failure::Stopped)
+            Some(MigrationFailure::Stopped)
         } else if !has_lease || self.is_evacuating(migration.to) || !self.is_alive(migration.to) {
-            Some(Failure::TargetUnavailable)
+            Some(MigrationFailure::TargetUnavailable)
         } else if migration.next_runner.is_some() && self.is_back_at_its_runner(id) {
-            Some(Failure::Cancelled)
+            Some(MigrationFailure::Cancelled)
         } else {
             let is_current = migration.copy.is_none() || migration.copy == copy.map(|standby| standby.attempt);
-            (!is_current).then_some(Failure::CopyOutOfSync)
+            (!is_current).then_some(MigrationFailure::CopyOutOfSync)
         }
     }
 
@@ -69,11 +72,11 @@ impl State {
         self.placement(id).filter(|placement| !placement.stopping)
     }
 
-    fn update_migrations(&mut self, id: &InstanceId, change: impl FnOnce(&mut Migrations)) {
+    fn update_migrations(&mut self, id: &InstanceId, change: impl FnOnce(&mut InstanceMigrations)) {
         self.update_instance(id, |extras| {
             let mut record = extras.migrations.take().unwrap_or_default();
             change(&mut record);
-            extras.migrations = Some(record).filter(|record| **record != Migrations::default());
+            extras.migrations = Some(record).filter(|record| **record != InstanceMigrations::default());
         });
     }
 
@@ -101,7 +104,7 @@ impl State {
         id: &InstanceId,
         to: NodeId,
         bandwidth_mib: Option<NonZeroU32>,
-        stamp: Stamp,
+        stamp: EntryStamp,
     ) -> Result<Reply, Refusal> {
         self.check_none_absent()?;
         let placement = self.running_placement(id).ok_or_else(|| refuse(id, MigrationRefusal::NotRunning))?;
@@ -111,7 +114,7 @@ impl State {
             if request.is_none() {
                 return Err(Refusal::MoveToSameNode { instance: id.clone(), node: self.node_ref(to) });
             }
-            self.fail_move(id, Failure::Cancelled, stamp);
+            self.fail_move(id, MigrationFailure::Cancelled, stamp);
             return Ok(Reply::Done);
         }
 
@@ -122,14 +125,14 @@ impl State {
         }
 
         if placement.request.disk_mib > 0 {
-            self.move_volumes(id, to, Handover::Move { force: false, bandwidth_mib }, stamp)?;
+            self.move_volumes(id, to, VolumeHandover::Move { force: false, bandwidth_mib }, stamp)?;
         } else {
             self.check_schedulable(to)?;
             self.check_capacity(to, placement.reserved)?;
         }
 
         self.update_migrations(id, |record| {
-            record.request = Some(Request { to, bandwidth_mib });
+            record.request = Some(MigrationRequest { to, bandwidth_mib });
             record.last = None;
             record.keeps_runner = false;
         });
@@ -139,12 +142,12 @@ impl State {
     pub(in crate::state) fn decide_migration(
         &mut self,
         id: &InstanceId,
-        decision: &Decision,
-        stamp: Stamp,
+        decision: &MigrationDecision,
+        stamp: EntryStamp,
     ) -> Result<Reply, Refusal> {
         match decision {
-            Decision::Start { generation, to } => self.start_migration(id, *generation, *to, stamp)?,
-            Decision::Abort(failure) => self.fail_move(id, failure.clone(), stamp),
+            MigrationDecision::Start { generation, to } => self.start_migration(id, *generation, *to, stamp)?,
+            MigrationDecision::Abort(failure) => self.fail_move(id, failure.clone(), stamp),
         }
         Ok(Reply::Done)
     }
@@ -154,7 +157,7 @@ impl State {
         id: &InstanceId,
         generation: Generation,
         to: NodeId,
-        stamp: Stamp,
+        stamp: EntryStamp,
     ) -> Result<(), Refusal> {
         self.check_none_absent()?;
 
@@ -198,7 +201,7 @@ impl State {
             copy,
             policy: spec.migration,
             booted: None,
-            phase: Phase::Checking,
+            phase: AttemptPhase::Checking,
             phase_since: stamp.at,
             started_at: stamp.at,
             next_runner,
@@ -214,8 +217,8 @@ impl State {
         node: NodeId,
         id: &InstanceId,
         attempt: Attempt,
-        report: &Report,
-        stamp: Stamp,
+        report: &MigrationReport,
+        stamp: EntryStamp,
     ) -> Reply {
         let Some(migration) = self.migration(id).filter(|migration| migration.attempt == attempt).cloned() else {
             return Reply::Done;
@@ -224,31 +227,32 @@ impl State {
         let is_target = node == migration.to;
 
         match (migration.phase, report) {
-            (Phase::Checking, Report::Checked(runner)) if is_source => {
+            (AttemptPhase::Checking, MigrationReport::Checked(runner)) if is_source => {
                 let booted = Some(runner.clone());
-                let next = Migration { phase: Phase::Preparing, phase_since: stamp.at, booted, ..migration };
+                let next = Migration { phase: AttemptPhase::Preparing, phase_since: stamp.at, booted, ..migration };
                 self.update_migrations(id, |record| record.current = Some(next));
             }
-            (Phase::Preparing, Report::Ready) if is_target => {
-                let next = Migration { phase: Phase::Copying, phase_since: stamp.at, ..migration };
+            (AttemptPhase::Preparing, MigrationReport::Ready) if is_target => {
+                let next = Migration { phase: AttemptPhase::Copying, phase_since: stamp.at, ..migration };
                 self.update_migrations(id, |record| record.current = Some(next));
             }
-            (Phase::Copying, Report::Received | Report::ReceivedMirrored) if is_target => {
-                let succession = if *report == Report::Received { Succession::Resync } else { Succession::InSync };
+            (AttemptPhase::Copying, MigrationReport::Received | MigrationReport::ReceivedMirrored) if is_target => {
+                let succession =
+                    if *report == MigrationReport::Received { Succession::Resync } else { Succession::InSync };
                 match self.handover_failure(id, &migration) {
                     Some(failure) => self.fail_move(id, failure, stamp),
                     None => self.hand_over(id, migration, succession, stamp),
                 }
             }
-            (Phase::Activating, &Report::Activated { pause_ms }) if is_target => {
+            (AttemptPhase::Activating, &MigrationReport::Activated { pause_ms }) if is_target => {
                 let total_ms = stamp.at.0.saturating_sub(migration.started_at.0);
                 self.update_migrations(id, |record| {
                     record.current = None;
-                    record.last = Some(Outcome::Completed { pause_ms, total_ms });
+                    record.last = Some(MigrationOutcome::Completed { pause_ms, total_ms });
                 });
                 self.record_migration_event(id, MigrationEvent::Completed { pause_ms, total_ms });
             }
-            (Phase::Aborting, Report::Released) if is_source => {
+            (AttemptPhase::Aborting, MigrationReport::Released) if is_source => {
                 self.update_migrations(id, |record| record.current = None);
                 // The target may have sealed the copy, or still be about to, so this attempt cannot continue.
                 if let Some(standby) = self.standby(id)
@@ -258,15 +262,17 @@ impl State {
                 }
             }
             // The other host's report of the same failure must not end a request that continues.
-            (Phase::Aborting, Report::Failed(_)) if migration.next_runner.is_some() => {}
-            (_, Report::Failed(failure)) if is_source || is_target => self.fail_move(id, failure.clone(), stamp),
+            (AttemptPhase::Aborting, MigrationReport::Failed(_)) if migration.next_runner.is_some() => {}
+            (_, MigrationReport::Failed(failure)) if is_source || is_target => {
+                self.fail_move(id, failure.clone(), stamp);
+            }
             _ => {}
         }
         Reply::Done
     }
 
     /// Moves the placement, and any volumes, to the migration's target, which then has to activate the guest.
-    fn hand_over(&mut self, id: &InstanceId, migration: Migration, succession: Succession, stamp: Stamp) {
+    fn hand_over(&mut self, id: &InstanceId, migration: Migration, succession: Succession, stamp: EntryStamp) {
         let Migration { from, to, generation, epoch, copy, .. } = migration;
 
         let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
@@ -285,9 +291,15 @@ impl State {
             self.promote(id, generation, stamp.attempt, succession);
         }
 
-        let current =
-            Migration { phase: Phase::Activating, phase_since: stamp.at, reserved: Resources::default(), ..migration };
-        self.update_migrations(id, |record| *record = Migrations { current: Some(current), ..Migrations::default() });
+        let current = Migration {
+            phase: AttemptPhase::Activating,
+            phase_since: stamp.at,
+            reserved: Resources::default(),
+            ..migration
+        };
+        self.update_migrations(id, |record| {
+            *record = InstanceMigrations { current: Some(current), ..InstanceMigrations::default() }
+        });
         self.record_migration_event(id, MigrationEvent::HandedOver { from: self.nodes[&from].name.clone() });
 
         self.restart_reboot_timeout(from, stamp.at);
@@ -297,17 +309,18 @@ impl State {
     /// Like [`Self::abort_migration`], and also ends the move of volumes that a user's request has started.
     ///
     /// If a new hypervisor may be the cause, only the attempt ends, and the next one keeps the old hypervisor.
-    pub(in crate::state) fn fail_move(&mut self, id: &InstanceId, failure: Failure, stamp: Stamp) {
+    pub(in crate::state) fn fail_move(&mut self, id: &InstanceId, failure: MigrationFailure, stamp: EntryStamp) {
         let request = self.migration_request(id);
         let requested = request.map(|request| request.to);
-        let is_retried = matches!(failure, Failure::Error(_) | Failure::TimedOut)
-            && self
-                .migration(id)
-                .is_some_and(|one| one.next_runner.is_some() && matches!(one.phase, Phase::Preparing | Phase::Copying));
+        let is_retried = matches!(failure, MigrationFailure::Error(_) | MigrationFailure::TimedOut)
+            && self.migration(id).is_some_and(|one| {
+                one.next_runner.is_some() && matches!(one.phase, AttemptPhase::Preparing | AttemptPhase::Copying)
+            });
         self.abort_migration(id, failure, stamp.at);
         if is_retried {
             self.update_migrations(id, |record| {
-                *record = Migrations { request, current: record.current.take(), last: None, keeps_runner: true };
+                *record =
+                    InstanceMigrations { request, current: record.current.take(), last: None, keeps_runner: true };
             });
         } else if let Some(standby) = self.standby(id).filter(|standby| Some(standby.node) == requested) {
             self.release_standby(id, *standby, standby.mode, stamp.attempt);
@@ -320,41 +333,46 @@ impl State {
         if let Some(request) = self.migration_request(id) {
             self.end_move(id, request.to);
         }
-        self.abort_migration(id, Failure::Stopped, at);
+        self.abort_migration(id, MigrationFailure::Stopped, at);
     }
 
     /// Ends an instance's request, and its migration unless that is decided already.
-    pub(in crate::state) fn abort_migration(&mut self, id: &InstanceId, failure: Failure, at: Timestamp) {
+    pub(in crate::state) fn abort_migration(&mut self, id: &InstanceId, failure: MigrationFailure, at: Timestamp) {
         let is_undecided = self.migration(id).is_some_and(|migration| migration.phase.is_undecided());
         if !is_undecided && self.migration_request(id).is_none() {
             return;
         }
         self.record_migration_event(id, MigrationEvent::Failed(failure.clone()));
         self.update_migrations(id, |record| {
-            let before = if let Some(Outcome::Failed { count, .. }) = record.last { count } else { 0 };
-            let count = before.saturating_add(u8::from(record.request.is_none() && failure != Failure::Cancelled));
+            let before = if let Some(MigrationOutcome::Failed { count, .. }) = record.last { count } else { 0 };
+            let count =
+                before.saturating_add(u8::from(record.request.is_none() && failure != MigrationFailure::Cancelled));
             // The source sends nothing in earlier phases.
-            let sending = record.current.take().filter(|migration| migration.phase == Phase::Copying);
+            let sending = record.current.take().filter(|migration| migration.phase == AttemptPhase::Copying);
             let current = sending.map(|migration| Migration {
-                phase: Phase::Aborting,
+                phase: AttemptPhase::Aborting,
                 phase_since: at,
                 reserved: Resources::default(),
                 ..migration
             });
-            *record =
-                Migrations { request: None, current, last: Some(Outcome::Failed { failure, count, at }), ..*record };
+            *record = InstanceMigrations {
+                request: None,
+                current,
+                last: Some(MigrationOutcome::Failed { failure, count, at }),
+                ..*record
+            };
         });
     }
 
     /// Forgets the migrations of an instance whose guest is known not to run any more.
     pub(in crate::state) fn forget_migrations(&mut self, id: &InstanceId) {
         self.abort_migration_for_stop(id, Timestamp::default());
-        self.update_migrations(id, |record| *record = Migrations::default());
+        self.update_migrations(id, |record| *record = InstanceMigrations::default());
     }
 
     /// Lets the next drain of `node` try to migrate its instances again.
     pub(in crate::state) fn reset_migration_failures(&mut self, node: NodeId) {
-        let has_failed = |id: &&InstanceId| matches!(self.last_migration(id), Some(Outcome::Failed { .. }));
+        let has_failed = |id: &&InstanceId| matches!(self.last_migration(id), Some(MigrationOutcome::Failed { .. }));
         for id in self.placed_on(node).filter(has_failed).cloned().collect::<Vec<_>>() {
             self.update_migrations(&id, |record| record.last = None);
         }

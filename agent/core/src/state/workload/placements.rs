@@ -7,7 +7,7 @@
 use blixard_model::command::{InstancePhase, MAX_MESSAGE_CHARS, Reply, TaskReport, VmReport};
 use blixard_model::manifest::{UpdatePolicy, VmSpec};
 use blixard_model::refusal::{CopyRefusal, MigrationRefusal, Refusal};
-use blixard_model::replication::Handover;
+use blixard_model::replication::VolumeHandover;
 use blixard_model::types::{Attempt, Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
 use blixard_model::unit::CrashLoop;
 
@@ -17,7 +17,7 @@ use crate::state::workload::addresses::AssignedAddresses;
 use crate::state::workload::instance::InstanceExtras;
 use crate::state::workload::vms::key_of;
 use crate::state::{
-    Admission, CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, State, StopReason, Transit,
+    CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, ReserveAdmission, State, StopReason, Transit,
 };
 
 /// A replica that joins another one this soon after their host's boot is placed provisionally.
@@ -193,7 +193,7 @@ impl State {
         if self.awaits_installation(id, spec) {
             return Err(Refusal::Copy { instance: id.clone(), why: CopyRefusal::Installing });
         }
-        let is_leaving = self.standby(id).is_some_and(|standby| standby.handover == Some(Handover::OlderCopy));
+        let is_leaving = self.standby(id).is_some_and(|standby| standby.handover == Some(VolumeHandover::OlderCopy));
         match self.volumes_on(id) {
             Some(_) if self.is_promotable(id, node) => Ok(true),
             Some(primary) if primary != node => {
@@ -256,7 +256,8 @@ impl State {
     /// Returns why the leader ends the `placement` of an instance.
     fn unplace_reason(&self, id: &InstanceId, placement: &Placement) -> StopReason {
         let node = self.nodes.get(&placement.node);
-        let move_target = self.standby(id).filter(|standby| matches!(standby.handover, Some(Handover::Move { .. })));
+        let move_target =
+            self.standby(id).filter(|standby| matches!(standby.handover, Some(VolumeHandover::Move { .. })));
         let spec = self.desired_spec(id);
         let is_replicated = spec.as_ref().is_some_and(|spec| spec.volumes.is_replicated());
         let toggles_volume = spec.is_some_and(|spec| {
@@ -389,7 +390,7 @@ impl State {
             extras.history.final_exit = None;
             extras.transit = Transit::default();
         });
-        self.update_scheduling(id, |record| record.admission = Admission::New);
+        self.update_scheduling(id, |record| record.admission = ReserveAdmission::New);
         self.forget_awaited_runner(id);
         self.drop_if_removed(id);
     }

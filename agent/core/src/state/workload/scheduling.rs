@@ -2,18 +2,18 @@
 
 use blixard_model::command::{InstancePhase, Reply, SchedulingDecision};
 use blixard_model::refusal::Refusal;
-use blixard_model::replication::Handover;
+use blixard_model::replication::VolumeHandover;
 use blixard_model::types::{Failover, Generation, InstanceId, NodeId, Timestamp, VmName};
 use serde::{Deserialize, Serialize};
 
-use crate::state::dispatch::Stamp;
+use crate::state::dispatch::EntryStamp;
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{EventKind, Instance, InstanceEvent, State, StopReason};
 
 /// What the scheduler needs to know about an instance's past. Without rules or policies, it stays at its default.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SchedulingRecord {
-    pub admission: Admission,
+    pub admission: ReserveAdmission,
     /// The node to which a user has moved the instance. Neither failback nor rebalancing takes it away from there.
     pub chosen_node: Option<NodeId>,
     /// The target and the time of the scheduler's last move.
@@ -22,13 +22,17 @@ pub struct SchedulingRecord {
 
 impl SchedulingRecord {
     pub(super) fn after_placement(self, node: NodeId) -> Self {
-        Self { admission: Admission::New, chosen_node: self.chosen_node.filter(|chosen| *chosen == node), ..self }
+        Self {
+            admission: ReserveAdmission::New,
+            chosen_node: self.chosen_node.filter(|chosen| *chosen == node),
+            ..self
+        }
     }
 }
 
 /// Whether an unplaced instance may use the capacity that is reserved for failover.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Admission {
+pub enum ReserveAdmission {
     /// It is new, or its VM was stopped.
     #[default]
     New,
@@ -46,7 +50,7 @@ impl State {
     /// Returns whether an unplaced instance must leave the capacity that is reserved for failover free.
     pub fn needs_admission(&self, id: &InstanceId) -> bool {
         self.settings().scheduling.reserve_failover_capacity
-            && self.scheduling_record(id).admission != Admission::Displaced
+            && self.scheduling_record(id).admission != ReserveAdmission::Displaced
     }
 
     /// Returns an instance that is on `node` or migrating there, and must not share a host with `id`.
@@ -108,7 +112,7 @@ impl State {
         &mut self,
         id: &InstanceId,
         decision: &SchedulingDecision,
-        stamp: Stamp,
+        stamp: EntryStamp,
     ) -> Result<Reply, Refusal> {
         match *decision {
             SchedulingDecision::Relocate { generation, to, reason, is_live } => {
@@ -117,7 +121,7 @@ impl State {
                 if is_live {
                     self.request_migration(id, to, None, stamp)?;
                 } else if self.volumes_on(id).is_some() {
-                    self.move_volumes(id, to, Handover::Move { force: false, bandwidth_mib: None }, stamp)?;
+                    self.move_volumes(id, to, VolumeHandover::Move { force: false, bandwidth_mib: None }, stamp)?;
                 } else {
                     self.move_instance(id, to, LocalVolumes::Keep, stamp.at)?;
                 }
@@ -144,7 +148,7 @@ impl State {
             }
             SchedulingDecision::Defer(node) => {
                 if self.is_desired(id) && self.instances[id].placement.is_none() {
-                    self.update_scheduling(id, |record| record.admission = Admission::Deferred(node));
+                    self.update_scheduling(id, |record| record.admission = ReserveAdmission::Deferred(node));
                 }
             }
         }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use blixard_model::command::Command;
-use blixard_model::fence::Stage;
-use blixard_model::service::floating::{EXPIRY_DELAY, Lifetime, RENEWAL_TIMEOUT_SECONDS};
+use blixard_model::fence::FenceStage;
+use blixard_model::service::floating::{AddressLifetime, EXPIRY_DELAY, RENEWAL_TIMEOUT_SECONDS};
 use blixard_model::service::{ServiceDirectory, ServiceReport};
 use blixard_model::types::{Attempt, NodeRole};
 
@@ -40,7 +40,7 @@ impl World {
         let boot = host.clock.boot();
         let stage = host.fence.as_ref().map(|process| process.fence.stage());
         let mut holder = host.taps.directory.holdings.get(&FLOATING).copied();
-        if let (Some(lease), Some(Stage::Armed { epoch, .. })) =
+        if let (Some(lease), Some(FenceStage::Armed { epoch, .. })) =
             (holder.as_mut().and_then(|one| one.lease.as_mut()), &stage)
             && mutation == Mutation::HoldsAddressInAnyEpoch
         {
@@ -50,7 +50,7 @@ impl World {
         let was_held = host.taps.held_until > now;
         host.taps.held_until = match holder.and_then(|holder| holder.lifetime(stage.as_ref(), at)) {
             None => 0,
-            Some(Lifetime::Seconds(seconds)) if mutation != Mutation::HoldsAddressForEver => {
+            Some(AddressLifetime::Seconds(seconds)) if mutation != Mutation::HoldsAddressForEver => {
                 host.clock.when(at.after(std::time::Duration::from_secs(seconds))) + late
             }
             Some(_) => Time::MAX,

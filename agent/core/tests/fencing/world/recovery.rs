@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
-use blixard_core::driver::{Position, Recovered};
+use blixard_core::driver::{LogPosition, Recovered};
 use blixard_core::state::{Absence, EpochOrigin, InitialNode, State};
-use blixard_model::command::{Command, Entry, NewNode};
+use blixard_model::command::{Command, LogEntry, NewNode};
 use blixard_model::types::{ClusterEpoch, NodeId, NodeRole, RaftId, Term, Timestamp};
 use blixard_testkit::fixture;
 use blixard_testkit::sim::raft;
@@ -17,7 +17,7 @@ use crate::server::EpochStart;
 /// A server's state at one log position.
 pub struct Backup {
     state: State,
-    position: Position,
+    position: LogPosition,
 }
 
 impl Backup {
@@ -48,8 +48,8 @@ impl World {
         let recovered = raft::recovered(log, host.disk.epoch_start.start.checkpoint());
         let node = host.node;
         let mut state = host.disk.epoch_start.state.clone();
-        for (Position { index, term }, command) in recovered.unapplied() {
-            state.apply(index, Term(term), &Entry::decode(command).expect("the test encoded this entry"));
+        for (LogPosition { index, term }, command) in recovered.unapplied() {
+            state.apply(index, Term(term), &LogEntry::decode(command).expect("the test encoded this entry"));
         }
         self.begin_epoch(id, EpochOrigin::Recovered, InitialNode::Survivor(node), &recovered, state);
     }

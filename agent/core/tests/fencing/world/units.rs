@@ -1,6 +1,6 @@
 //! The host components below the agent: systemd, the launcher, the fence and the hardware watchdog.
 
-use blixard_model::fence::{Action, FenceReply, FenceRequest, SliceState, Stage};
+use blixard_model::fence::{FenceAction, FenceReply, FenceRequest, FenceStage, SliceState};
 use blixard_model::types::{Failover, InstanceId, Nonce};
 
 use super::{Caller, Event, HostId, MILLISECOND, SECOND, Time, World};
@@ -150,9 +150,11 @@ impl World {
             let clock = host.clock;
             let Some(process) = &mut host.fence else { return };
             let step = process.fence.tick(clock.read(now), slice);
-            let is_suspended = matches!(process.fence.stage(), Stage::Suspended { .. });
+            let is_suspended = matches!(process.fence.stage(), FenceStage::Suspended { .. });
             let pets = step.pet || (is_suspended && mutation == Mutation::PetsWhileFreezing);
-            if matches!(step.action, Action::Kill | Action::GenerateNonce) && mutation != Mutation::ArmsWhileSuspended {
+            if matches!(step.action, FenceAction::Kill | FenceAction::GenerateNonce)
+                && mutation != Mutation::ArmsWhileSuspended
+            {
                 process.freezing = None;
             }
             process.hangs_at = now + process.watchdog;
@@ -167,16 +169,16 @@ impl World {
             }
             self.schedule(hangs_at - now, id, Event::FenceHangs { life });
             match step.action {
-                Action::GenerateNonce => {
+                FenceAction::GenerateNonce => {
                     let process = self.host(id).fence.as_mut().expect("the fence is running");
                     process.fence.ready(Ok(Nonce(nonce)));
                     continue;
                 }
-                Action::Kill => self.kill_slice(id, GROUP_KILL),
-                Action::Freeze => self.freeze_slice(id),
-                Action::KillUnfrozen => self.kill_unfrozen(id),
-                Action::Wait => {}
-                Action::Exit => return self.end_fence(id),
+                FenceAction::Kill => self.kill_slice(id, GROUP_KILL),
+                FenceAction::Freeze => self.freeze_slice(id),
+                FenceAction::KillUnfrozen => self.kill_unfrozen(id),
+                FenceAction::Wait => {}
+                FenceAction::Exit => return self.end_fence(id),
             }
             let process = self.host(id).fence.as_mut().expect("the fence is running");
             let wakes_at = clock.when(step.wake).max(now + 1);

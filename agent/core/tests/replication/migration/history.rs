@@ -6,7 +6,7 @@ use std::ops::Range;
 use blixard_core::predict::forecast::DrainedVolumes;
 use blixard_model::command::Command;
 use blixard_model::manifest::{LiveMode, MigrationPolicy, VmSpec, VolumePolicy};
-use blixard_model::migration::{Phase, Report};
+use blixard_model::migration::{AttemptPhase, MigrationReport};
 use blixard_model::types::{Availability, Failover, NodeId};
 use blixard_testkit::random::Random;
 use blixard_testkit::sim::seeds::Tracing;
@@ -25,19 +25,21 @@ const WAIT_ROUNDS: u64 = 90;
 /// The points of a migration at which faults begin.
 const MILESTONES: [fn(&World) -> bool; 10] = [
     |_| true,
-    |world| world.migration_phase() == Some(Phase::Checking),
-    |world| world.migration_phase() == Some(Phase::Preparing),
+    |world| world.migration_phase() == Some(AttemptPhase::Checking),
+    |world| world.migration_phase() == Some(AttemptPhase::Preparing),
     |world| world.has_relay_at(Position::Streaming),
     |world| world.has_relay_at(Position::Holding),
     |world| world.has_relay_at(Position::Confirming),
     |world| world.has_relay_at(Position::Sealing),
     |world| {
-        world
-            .hosts
-            .iter()
-            .any(|host| matches!(host.run.migration_report, Some((_, Report::Received | Report::ReceivedMirrored))))
+        world.hosts.iter().any(|host| {
+            matches!(
+                host.run.migration_report,
+                Some((_, MigrationReport::Received | MigrationReport::ReceivedMirrored))
+            )
+        })
     },
-    |world| world.migration_phase() == Some(Phase::Activating),
+    |world| world.migration_phase() == Some(AttemptPhase::Activating),
     |world| world.has_relay_at(Position::Installing),
 ];
 

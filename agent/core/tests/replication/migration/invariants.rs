@@ -1,7 +1,7 @@
 //! The guarantees of migrations, checked against the memory in the hypervisors. Those of the disks apply as well.
 
 use blixard_model::command::Command;
-use blixard_model::migration::Phase;
+use blixard_model::migration::AttemptPhase;
 
 use crate::guest::Memory;
 use crate::invariants::Invariant;
@@ -37,7 +37,7 @@ pub struct Checker {
 }
 
 impl World {
-    pub fn migration_phase(&self) -> Option<Phase> {
+    pub fn migration_phase(&self) -> Option<AttemptPhase> {
         self.state.migration(&DB).map(|migration| migration.phase)
     }
 
@@ -97,7 +97,7 @@ impl World {
     }
 
     /// Accounts for a command that was accepted while the migration was in the phase `before`.
-    pub fn record_entry(&mut self, command: &Command, before: Option<Phase>) {
+    pub fn record_entry(&mut self, command: &Command, before: Option<AttemptPhase>) {
         let migration = self.state.migration(&DB);
         let checker = &mut self.migrations.checker;
         match command {
@@ -116,18 +116,18 @@ impl World {
         let counts = &mut checker.counts;
         let host = |node| &self.hosts[index_of(node)];
         match (before, migration) {
-            (Some(Phase::Copying), Some(migration)) if migration.phase == Phase::Activating => {
+            (Some(AttemptPhase::Copying), Some(migration)) if migration.phase == AttemptPhase::Activating => {
                 counts.handovers += 1;
                 counts.handovers_with_volumes += u64::from(migration.copy.is_some());
                 counts.handovers_in_drains += u64::from(self.state.is_evacuating(migration.from));
                 counts.lost_sources += u64::from(host(migration.from).guest().is_none());
                 counts.lost_targets += u64::from(host(migration.to).guest().is_none());
             }
-            (Some(Phase::Copying), Some(migration)) if migration.phase == Phase::Aborting => {
+            (Some(AttemptPhase::Copying), Some(migration)) if migration.phase == AttemptPhase::Aborting => {
                 counts.aborts += 1;
                 counts.aborts_on_hold += u64::from(host(migration.from).run.hold.is_some());
             }
-            (Some(Phase::Checking | Phase::Preparing), None) => counts.early_aborts += 1,
+            (Some(AttemptPhase::Checking | AttemptPhase::Preparing), None) => counts.early_aborts += 1,
             _ => {}
         }
     }

@@ -1,9 +1,9 @@
 //! Mutations: bugs injected into each step of a migration, each of which the simulation must detect.
 
-use blixard_core::reconcile::{Reason, UnitAction};
+use blixard_core::reconcile::{ChangeReason, UnitAction};
 use blixard_core::state::State;
 use blixard_model::command::Command;
-use blixard_model::migration::{Order, Phase, Report, Step};
+use blixard_model::migration::{AttemptPhase, MigrationOrder, MigrationReport, MigrationStep};
 use blixard_model::types::NodeId;
 use blixard_model::unit::UnitChange;
 use blixard_testkit::sim::seeds::assert_violates;
@@ -60,8 +60,11 @@ impl Mutation {
     /// Injects a bug into the effect of a command.
     pub fn change_command(self, state: &State, mut command: Command) -> Command {
         if self == Self::IgnoresAttempt
-            && let Command::ReportMigration { attempt, report: Report::Received | Report::ReceivedMirrored, .. } =
-                &mut command
+            && let Command::ReportMigration {
+                attempt,
+                report: MigrationReport::Received | MigrationReport::ReceivedMirrored,
+                ..
+            } = &mut command
             && let Some(migration) = state.migration(&DB)
         {
             *attempt = migration.attempt;
@@ -70,9 +73,10 @@ impl Mutation {
     }
 
     /// Injects a bug into the order of a host with this `view`.
-    pub fn change_order(self, node: NodeId, view: &State, order: Option<Order>) -> Option<Order> {
-        let lost = view.migration(&DB).filter(|one| (one.from, one.phase) == (node, Phase::Activating));
-        let release = lost.map(|one| Order { attempt: one.attempt, copy: one.copy, step: Step::Release });
+    pub fn change_order(self, node: NodeId, view: &State, order: Option<MigrationOrder>) -> Option<MigrationOrder> {
+        let lost = view.migration(&DB).filter(|one| (one.from, one.phase) == (node, AttemptPhase::Activating));
+        let release =
+            lost.map(|one| MigrationOrder { attempt: one.attempt, copy: one.copy, step: MigrationStep::Release });
         if self == Self::ReleasesAfterHandover { order.or(release) } else { order }
     }
 
@@ -81,17 +85,17 @@ impl Mutation {
         match self {
             Self::SkipsDiscard => actions.retain(|action| {
                 // A later migration to this host still replaces the hypervisor.
-                action.reason != Reason::MigrationOver
+                action.reason != ChangeReason::MigrationOver
                     || view.migration(&DB).is_some_and(|one| one.to == host.id)
                     || view.running_placement(&DB).is_some_and(|placement| placement.node == host.id)
             }),
             Self::StartsAfterReboot if host.process.is_none() && host.run.hold.is_none() => {
                 let is_copying =
-                    view.migration(&DB).is_some_and(|one| (one.from, one.phase) == (host.id, Phase::Copying));
+                    view.migration(&DB).is_some_and(|one| (one.from, one.phase) == (host.id, AttemptPhase::Copying));
                 if is_copying && let Some(placement) = view.running_placement(&DB) {
                     actions.push(UnitAction {
                         change: UnitChange::StartVm(placement.unit.clone(), placement.epoch, view.volumes_of(&DB)),
-                        reason: Reason::PlacedHere,
+                        reason: ChangeReason::PlacedHere,
                     });
                 }
             }

@@ -1,6 +1,6 @@
 //! The source's relay: sends the guest, puts it on hold, and resumes it after a failure.
 
-use blixard_model::migration::{Failure, Report};
+use blixard_model::migration::{MigrationFailure, MigrationReport};
 use blixard_model::types::{Attempt, NodeId, StorePath};
 
 use super::{Hold, Message, Mutation, Position, Stream, TIMEOUT_STEPS, error};
@@ -20,7 +20,7 @@ impl World {
     }
 
     /// Returns the runner that the guest booted from.
-    pub(super) fn check(&self, host: usize) -> Result<StorePath, Failure> {
+    pub(super) fn check(&self, host: usize) -> Result<StorePath, MigrationFailure> {
         let guest = self.hosts[host].guest().ok_or_else(|| error("the guest is not running"))?;
         let is_wrong = self.migrations.mutation == Mutation::ReportsOtherRunner;
         Ok(if is_wrong { vm("other").runners[0].clone() } else { guest.booted.clone() })
@@ -32,7 +32,7 @@ impl World {
         position: Position,
         attempt: Attempt,
         to: NodeId,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), MigrationFailure> {
         let mutation = self.migrations.mutation;
         let is_held = self.hosts[host].run.hold.is_some();
         let result = match position {
@@ -53,7 +53,13 @@ impl World {
         result
     }
 
-    fn transfer(&mut self, host: usize, position: Position, attempt: Attempt, to: NodeId) -> Result<(), Failure> {
+    fn transfer(
+        &mut self,
+        host: usize,
+        position: Position,
+        attempt: Attempt,
+        to: NodeId,
+    ) -> Result<(), MigrationFailure> {
         match position {
             Position::Start => self.open_stream(host, attempt, to)?,
             Position::Connecting => {
@@ -67,7 +73,7 @@ impl World {
                 let has_quorum = self.hosts[host].reaches_cluster() && self.round >= self.stalled_until;
                 // The last confirmation of the quorum may still be recent.
                 if !has_quorum && self.fails(40) {
-                    return Err(Failure::NoQuorum);
+                    return Err(MigrationFailure::NoQuorum);
                 }
                 let is_skipped = self.migrations.mutation == Mutation::SkipsHold;
                 self.set_hold(host, (!is_skipped).then_some(Hold::Sent(attempt)));
@@ -86,7 +92,7 @@ impl World {
         Ok(())
     }
 
-    fn open_stream(&mut self, host: usize, attempt: Attempt, to: NodeId) -> Result<(), Failure> {
+    fn open_stream(&mut self, host: usize, attempt: Attempt, to: NodeId) -> Result<(), MigrationFailure> {
         let booted = self.hosts[host].guest().ok_or_else(|| error("the guest is not running"))?.booted.clone();
         let number = self.next_serial();
         let own = &self.hosts[host];
@@ -103,7 +109,7 @@ impl World {
     }
 
     /// Copies memory, pauses the guest at some point, and sends the rest once its writes have completed.
-    fn pass_stream(&mut self, host: usize) -> Result<(), Failure> {
+    fn pass_stream(&mut self, host: usize) -> Result<(), MigrationFailure> {
         self.check_process(host)?;
         self.check_stream(host)?;
         if !self.is_connected(host) {
@@ -114,7 +120,7 @@ impl World {
         let guest = self.hosts[host].guest_mut().expect("the hypervisor is the same");
         match guest.state {
             RunState::Running if converges => guest.state = RunState::Draining,
-            RunState::Running if fails_at_end => return Err(Failure::NotConverged(30)),
+            RunState::Running if fails_at_end => return Err(MigrationFailure::NotConverged(30)),
             RunState::Draining if guest.writes.is_empty() => {
                 // A hypervisor can send everything, and still resume the guest.
                 guest.state = if fails_at_end { RunState::Running } else { RunState::Sent };
@@ -127,9 +133,9 @@ impl World {
         Ok(())
     }
 
-    fn await_decision(&mut self, host: usize) -> Result<(), Failure> {
+    fn await_decision(&mut self, host: usize) -> Result<(), MigrationFailure> {
         match self.migrator(host) {
-            migrator if migrator.steps > TIMEOUT_STEPS => Err(Failure::TimedOut),
+            migrator if migrator.steps > TIMEOUT_STEPS => Err(MigrationFailure::TimedOut),
             migrator if migrator.stream.is_some() => self.check_stream(host),
             _ => Ok(()),
         }
@@ -141,7 +147,7 @@ impl World {
             Mutation::KeepsHoldAfterAbort => self.resume_guest(host),
             _ => self.resume(host),
         }
-        self.finish(host, Report::Released);
+        self.finish(host, MigrationReport::Released);
     }
 
     /// Resumes a guest that an earlier process has sent, but not put on hold.

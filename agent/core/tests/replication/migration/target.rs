@@ -1,6 +1,6 @@
 //! The target's launcher and relay: they receive the guest, request the handover, and resume the guest after it.
 
-use blixard_model::migration::{Failure, Order, Report};
+use blixard_model::migration::{MigrationFailure, MigrationOrder, MigrationReport};
 use blixard_model::replication;
 use blixard_model::types::{Attempt, NodeId};
 
@@ -32,9 +32,9 @@ impl World {
         &mut self,
         host: usize,
         position: Position,
-        order: &Order,
+        order: &MigrationOrder,
         from: NodeId,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), MigrationFailure> {
         match position {
             Position::Start => self.await_hypervisor(host, order.attempt),
             Position::AwaitingSource => self.await_source(host, order.attempt, from),
@@ -46,7 +46,10 @@ impl World {
                 let is_mirrored = order.copy.is_some() && self.spec.volumes.is_replicated() && !self.fails(25);
                 let is_attached = is_mirrored && self.migrations.mutation != Mutation::SwapsWithoutMirror;
                 self.hosts[host].guest_mut().into_iter().for_each(|guest| guest.is_mirrored = is_attached);
-                self.finish(host, if is_mirrored { Report::ReceivedMirrored } else { Report::Received });
+                self.finish(
+                    host,
+                    if is_mirrored { MigrationReport::ReceivedMirrored } else { MigrationReport::Received },
+                );
                 if self.migrations.mutation == Mutation::ResumesBeforeHandover {
                     self.resume_guest(host);
                 }
@@ -55,7 +58,7 @@ impl World {
         }
     }
 
-    fn await_hypervisor(&mut self, host: usize, attempt: Attempt) -> Result<(), Failure> {
+    fn await_hypervisor(&mut self, host: usize, attempt: Attempt) -> Result<(), MigrationFailure> {
         let own = &self.hosts[host];
         let is_own = matches!(&own.run.hold, Some(Hold::Incoming(incoming)) if incoming.attempt == attempt);
         if !is_own {
@@ -65,7 +68,7 @@ impl World {
         match own.process.as_ref().map(|process| (process.id, &process.stage)) {
             Some((id, Stage::Waiting { has_begun: false })) => {
                 self.migrator(host).process = Some(id);
-                self.publish(host, Report::Ready);
+                self.publish(host, MigrationReport::Ready);
                 self.advance(host, Position::AwaitingSource);
                 Ok(())
             }
@@ -74,7 +77,7 @@ impl World {
         }
     }
 
-    fn await_source(&mut self, host: usize, attempt: Attempt, from: NodeId) -> Result<(), Failure> {
+    fn await_source(&mut self, host: usize, attempt: Attempt, from: NodeId) -> Result<(), MigrationFailure> {
         let to = self.hosts[host].id;
         let mut waiting = self.migrations.streams.iter().filter(|(_, stream)| !stream.is_accepted);
         let found = waiting.rfind(|(_, stream)| (stream.from, stream.to, stream.attempt) == (from, to, attempt));
@@ -95,7 +98,7 @@ impl World {
         Ok(())
     }
 
-    fn load(&mut self, host: usize) -> Result<(), Failure> {
+    fn load(&mut self, host: usize) -> Result<(), MigrationFailure> {
         self.check_process(host)?;
         // What has left the source may arrive although the source is gone.
         let is_delivered = if self.is_connected(host) { !self.fails(30) } else { self.fails(15) };
@@ -117,17 +120,17 @@ impl World {
         Ok(())
     }
 
-    fn seal_for_migration(&mut self, host: usize, attempt: Attempt) -> Result<(), Failure> {
+    fn seal_for_migration(&mut self, host: usize, attempt: Attempt) -> Result<(), MigrationFailure> {
         let own = &mut self.hosts[host];
         let mutation = self.migrations.mutation;
-        let Some(replication::Order::Standby(order)) = &own.run.order else {
-            return Err(Failure::CopyOutOfSync);
+        let Some(replication::ReplicationOrder::Standby(order)) = &own.run.order else {
+            return Err(MigrationFailure::CopyOutOfSync);
         };
         let Some(copy) = &mut own.copy else {
-            return Err(Failure::CopyOutOfSync);
+            return Err(MigrationFailure::CopyOutOfSync);
         };
         if !copy.record.may_seal(order, attempt) {
-            return Err(Failure::CopyOutOfSync);
+            return Err(MigrationFailure::CopyOutOfSync);
         }
         if mutation != Mutation::SealsWithoutSync {
             copy.image.sync();
@@ -141,7 +144,7 @@ impl World {
 
     pub(super) fn activate(&mut self, host: usize, position: Position, attempt: Attempt, is_installed: bool) {
         let is_held = self.hosts[host].run.hold.as_ref().map(Hold::attempt) == Some(attempt);
-        let report = Report::Activated { pause_ms: None };
+        let report = MigrationReport::Activated { pause_ms: None };
         match position {
             Position::Start if self.migrations.mutation == Mutation::ReportsActivationFirst => {
                 self.finish(host, report);

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use blixard_cluster::server::Handle;
 use blixard_host::net::link::is_bridge;
-use blixard_host::systemd::Units;
+use blixard_host::systemd::HostUnits;
 use blixard_model::command::RunnerInventory;
 use blixard_model::limits;
 use blixard_model::types::{NodeName, StorePath};
@@ -29,7 +29,7 @@ impl<'a> MissingBridge<'a> {
     pub fn find(
         config: &'a Config,
         handle: &Handle,
-        units: &impl Units,
+        units: &impl HostUnits,
         listing: &proto::ListGuestRunnersReply,
     ) -> Option<Self> {
         let name = config.vms.bridge.as_deref().filter(|name| !is_bridge(name))?;

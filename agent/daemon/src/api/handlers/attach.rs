@@ -7,25 +7,25 @@ use tokio::task::JoinSet;
 use tonic::{Status, Streaming};
 
 use super::instance::GuestStream;
-use crate::api::Service;
+use crate::api::ApiService;
 use crate::api::middleware::audit;
 
 /// Maximum output per message.
 const MAX_CHUNK_BYTES: usize = 16 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Console {
+pub enum ConsoleTarget {
     /// The serial console, unless the request names a port.
     Serial,
     Graphical,
 }
 
-impl Service {
+impl ApiService {
     /// Returns the output stream, which ends when the instance exits or the client stops reading.
     pub(crate) async fn attach_stream(
         &self,
         mut request: Streaming<proto::AttachRequest>,
-        console: Console,
+        console: ConsoleTarget,
     ) -> Result<impl Stream<Item = Result<proto::AttachReply, Status>> + use<>, Status> {
         let none = || Status::invalid_argument("the first message must specify an instance");
         let proto::AttachRequest { instance, data, port } = request.message().await?.ok_or_else(none)?;
@@ -34,9 +34,9 @@ impl Service {
         let instances = self.instances()?;
         let instance = unit.instance.clone();
         let (action, connecting) = match (console, port) {
-            (Console::Graphical, _) => ("open the graphical console of".to_owned(), instances.display(unit)),
-            (Console::Serial, 0) => ("open the console of".to_owned(), instances.console(unit.instance)),
-            (Console::Serial, port) => (format!("connect to port {port} of"), instances.port(unit, port)),
+            (ConsoleTarget::Graphical, _) => ("open the graphical console of".to_owned(), instances.display(unit)),
+            (ConsoleTarget::Serial, 0) => ("open the console of".to_owned(), instances.console(unit.instance)),
+            (ConsoleTarget::Serial, port) => (format!("connect to port {port} of"), instances.port(unit, port)),
         };
         let record = audit::instance_action(&action, &instance);
         let guest = connecting.await.map_err(Status::failed_precondition)?;

@@ -7,9 +7,9 @@ use blixard_model::types::{Hash, NodeRole, TokenId};
 use blixard_proto::api as proto;
 use tonic::Status;
 
-use crate::api::{Service, check_size};
+use crate::api::{ApiService, check_size};
 
-impl Service {
+impl ApiService {
     pub(crate) async fn generate_token(
         &self,
         request: proto::CreateTokenRequest,

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::live_migration;
 use super::what_if::{failure, forecast_of};
 use crate::api::view::plans::reboot_order;
-use crate::api::{Service, check_size, parse};
+use crate::api::{ApiService, check_size, parse};
 
 pub(crate) fn drained_volumes(moves: bool, abandons: bool) -> DrainedVolumes {
     match (moves, abandons) {
@@ -34,7 +34,7 @@ pub(crate) fn rebooted_live_mode(state: &State, request: &proto::BeginRebootsReq
     live_migration::mode(request.live()).or(state.rolling_reboot().map_or_default(|reboots| reboots.live_mode))
 }
 
-impl Service {
+impl ApiService {
     pub(crate) async fn start_reboots(&self, request: proto::BeginRebootsRequest) -> Result<u64, Status> {
         let nodes = self.find_nodes(&request.nodes).await?;
         let drain = self.read(|state, raft_status| Drain {

@@ -9,9 +9,9 @@ use tonic::Status;
 
 use super::downtime::drained_volumes;
 use super::live_migration;
-use crate::api::{Service, parse};
+use crate::api::{ApiService, parse};
 
-impl Service {
+impl ApiService {
     pub(crate) async fn change_availability(
         &self,
         request: proto::SetAvailabilityRequest,

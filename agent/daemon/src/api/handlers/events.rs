@@ -13,7 +13,7 @@ use tonic::Status;
 
 use crate::api::middleware::redaction::Redaction;
 use crate::api::middleware::scope::VmScope;
-use crate::api::{Service, check_size, to_status};
+use crate::api::{ApiService, check_size, to_status};
 
 /// Maximum events scanned per state read, which blocks applying entries.
 const PAGE_SIZE: usize = 500;
@@ -36,7 +36,7 @@ struct Reader {
     runtime: tokio::runtime::Handle,
 }
 
-impl Service {
+impl ApiService {
     /// Streams the events after the requested number. Fails rather than skip an event.
     pub(crate) async fn events_after(
         &self,
@@ -132,7 +132,7 @@ fn page(state: &State, after: u64, filter: &EventFilter) -> Result<proto::Events
 #[cfg(test)]
 mod tests {
     use blixard_core::state::MAX_EVENTS;
-    use blixard_model::command::{Command, Entry, NewNode};
+    use blixard_model::command::{Command, LogEntry, NewNode};
     use blixard_model::types::{ClusterId, Hash, Level, NodeId, NodeRole, Term, Timestamp};
 
     use super::*;
@@ -158,7 +158,11 @@ mod tests {
         for (index, command) in (1..=events).zip(std::iter::once(&found).chain(turns.iter().cycle())) {
             let term = Term(1);
             let command = command.clone();
-            state.apply(index, term, &Entry { at: Timestamp(index), decided_in: Some(term), request: None, command });
+            state.apply(
+                index,
+                term,
+                &LogEntry { at: Timestamp(index), decided_in: Some(term), request: None, command },
+            );
         }
         state
     }

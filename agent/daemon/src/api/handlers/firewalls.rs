@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::predict::reach::{self, Path, Verdict};
+use blixard_core::predict::reach::{self, Path, Reachability};
 use blixard_core::state::State;
 use blixard_model::firewall::Counter;
 use blixard_model::limits;
@@ -13,9 +13,9 @@ use blixard_sys::boot_time;
 use futures_util::future::join_all;
 use tonic::Status;
 
-use crate::api::{Service, check_size, parse};
+use crate::api::{ApiService, check_size, parse};
 
-impl Service {
+impl ApiService {
     pub(crate) async fn trace_paths(&self, request: proto::ReachRequest) -> Result<proto::ReachReply, Status> {
         self.await_fresh(request.freshness()).await?;
         let proto::ReachRequest { from, to, traffic, .. } = request;
@@ -31,7 +31,7 @@ impl Service {
             warnings.extend(self.firewall_of(vm).await?.warnings);
         }
         Ok(proto::ReachReply {
-            verdict: paths.iter().map(Path::verdict).max().unwrap_or(Verdict::Denied).to_string(),
+            verdict: paths.iter().map(Path::verdict).max().unwrap_or(Reachability::Denied).to_string(),
             paths: paths.into_iter().map(shown_path).collect(),
             warnings: warnings.into_iter().collect(),
         })

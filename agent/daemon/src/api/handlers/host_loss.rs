@@ -16,7 +16,7 @@ use tonic::Status;
 use crate::api::view::survival;
 use crate::api::view::unknowns::Unknowns;
 use crate::api::view::upgrade::NO_FAILOVER;
-use crate::api::{Service, check_size, to_status};
+use crate::api::{ApiService, check_size, to_status};
 
 /// Maximum time of one read, once it has covered one node.
 const MAX_READ_TIME: Duration = Duration::from_millis(4);
@@ -48,7 +48,7 @@ impl Check {
     }
 }
 
-impl Service {
+impl ApiService {
     /// Predicts the loss of node `name`, or of each node if it is empty.
     pub(crate) async fn predict_losses(&self, name: &str) -> Result<proto::ForeseeLossReply, Status> {
         check_size(limits::NAME, "node", name.len())?;

@@ -15,22 +15,22 @@ use tonic::Status;
 
 use crate::api::view::standbys::Relays;
 use crate::api::view::{provider_routes, suspension};
-use crate::api::{Service, parse};
+use crate::api::{ApiService, parse};
 
 /// A report that is not repeated for this long is dropped, because its host is down or cannot reach this server.
 pub(crate) const EXPIRY: Duration = Duration::from_secs(30);
 /// Maximum number of jobs, of problems and of copies in one report.
 pub const MAX_ENTRIES: usize = limits::VOLUME_JOBS.max;
 
-pub type HostReports = BTreeMap<NodeName, Received>;
+pub type HostReports = BTreeMap<NodeName, ReceivedReport>;
 
 #[derive(Clone)]
-pub struct Received {
+pub struct ReceivedReport {
     at: Instant,
     report: proto::VolumeReport,
 }
 
-impl Received {
+impl ReceivedReport {
     fn is_current(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.at) < EXPIRY
     }
@@ -52,7 +52,7 @@ pub(crate) fn reporters(reports: &HostReports) -> BTreeSet<NodeName> {
 
 /// Adds the reports that have not expired to a status.
 pub(crate) fn show(reports: &HostReports, now: Instant, reply: &mut proto::StatusReply) {
-    for Received { report, .. } in reports.values().filter(|received| received.is_current(now)) {
+    for ReceivedReport { report, .. } in reports.values().filter(|received| received.is_current(now)) {
         // The jobs of an unreachable host may have ended since.
         if !reply.nodes.iter().any(|host| host.name == report.host && !host.alive) {
             reply.volume_jobs.extend(report.jobs.iter().cloned());
@@ -212,7 +212,7 @@ fn store(reports: &watch::Sender<HostReports>, host: NodeName, report: proto::Vo
         reports.retain(|_, received| received.is_current(now));
         let has_expired = reports.len() < count;
         let is_new = reports.get(&host).is_none_or(|known| known.report != report);
-        reports.insert(host, Received { at: now, report });
+        reports.insert(host, ReceivedReport { at: now, report });
         is_new || has_expired
     });
 }
@@ -225,7 +225,7 @@ fn advancing_jobs<'a>(jobs: &'a [proto::VolumeJob], earlier: &[proto::VolumeJob]
     jobs.iter().filter(|job| instances.contains(&job.instance())).collect()
 }
 
-impl Service {
+impl ApiService {
     /// Passes the progress of volume jobs to the scheduler. `report` must not be stored yet.
     fn record_jobs(&self, host: &NodeName, report: &proto::VolumeReport) {
         let Ok(handle) = self.handle() else { return };

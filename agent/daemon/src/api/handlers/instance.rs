@@ -31,7 +31,7 @@ use tonic::Status;
 
 use super::prefetch;
 use crate::api::middleware::routing::{forward_to_server, method, routing_of};
-use crate::api::{Service, check_size, parse, to_status};
+use crate::api::{ApiService, check_size, parse, to_status};
 use crate::config::Backups;
 use crate::usage::History;
 use crate::volume_jobs::JobDir;
@@ -187,7 +187,7 @@ impl Target {
     }
 }
 
-impl Service {
+impl ApiService {
     /// Handles a host-scoped request locally, or forwards it to its target host.
     pub async fn handle_host_scoped(&self, handle: &Handle, request: ReplayRequest) -> ApiResponse {
         self.route_host_scoped(handle, request).await.unwrap_or_else(Status::into_http)

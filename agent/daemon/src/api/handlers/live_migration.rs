@@ -11,7 +11,7 @@ use blixard_proto::api as proto;
 use blixard_sys::ErrorText;
 use tonic::Status;
 
-use crate::api::Service;
+use crate::api::ApiService;
 use crate::api::view::migrations::target_reason;
 
 pub(crate) const fn mode(live: proto::Live) -> LiveMode {
@@ -58,7 +58,7 @@ pub(crate) fn check_drain(plan: &DrainPlan, mode: LiveMode) -> Result<(), Status
     Ok(())
 }
 
-impl Service {
+impl ApiService {
     /// Records the mode of the drain of `node`, or else of the rolling reboot.
     pub(crate) async fn set_live_mode(&self, node: Option<NodeId>, mode: LiveMode) -> Result<(), Status> {
         let is_needed = |state: &State| {

@@ -20,7 +20,7 @@ use tonic::Status;
 
 use super::host_reports;
 use super::instance::forward_with_timeout;
-use crate::api::{Service, to_status};
+use crate::api::{ApiService, to_status};
 
 /// Timeout for a reachability probe of a server.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,7 +48,7 @@ pub struct MemberStatus {
     pub lease: Option<Margin>,
 }
 
-impl Service {
+impl ApiService {
     /// # Errors
     /// Fails with the reason if this host is not currently a member.
     pub fn member_status(&self) -> Result<MemberStatus, Status> {

@@ -9,14 +9,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::api::middleware::permissions;
-use crate::api::{Caller, Service, parse};
+use crate::api::{ApiCaller, ApiService, parse};
 
 /// Maximum lines per message.
 const MAX_LINES_PER_MESSAGE: usize = 500;
 /// Maximum instances and tasks per request. Each adds arguments to the `journalctl` command line.
 const MAX_SOURCES: usize = limits::LOG_SOURCES.max;
 
-impl Service {
+impl ApiService {
     pub(crate) fn lines(
         &self,
         request: proto::LogsRequest,
@@ -28,7 +28,7 @@ impl Service {
         }
         let (role, many) = permissions::MANY_LINES;
         if newest > Some(many)
-            && let Some(caller) = Caller::current()
+            && let Some(caller) = ApiCaller::current()
         {
             caller.require_role(Some(role), format_args!("--lines above {many}"))?;
         }

@@ -7,7 +7,7 @@ use blixard_cluster::server::now;
 use blixard_cluster::store::read_backup;
 use blixard_core::predict::forecast::Forecast;
 use blixard_core::predict::plan::{self, PlannedAction, PlannedChange, VolumeDeclaration};
-use blixard_core::state::{State, StateLoader, Table};
+use blixard_core::state::{State, StateLoader, StateTable};
 use blixard_host::runner::data_directories::{self, UnusedDirectory};
 use blixard_host::runner::{Runner, host_paths, live_update};
 use blixard_host::volumes::changes;
@@ -21,9 +21,9 @@ use super::manifests::parse_manifest;
 use super::what_if::read_images;
 use crate::api::view::manifest_plan::{self, ManifestPlan};
 use crate::api::view::{trials, unknowns, upgrade};
-use crate::api::{Service, in_background, refusal_status};
+use crate::api::{ApiService, in_background, refusal_status};
 
-impl Service {
+impl ApiService {
     pub(crate) async fn plan_manifest(&self, json: Vec<u8>) -> Result<proto::PlanReply, Status> {
         let manifest = in_background(move || parse_manifest(&json)).await?;
         let outlook = self.handle()?.outlook();
@@ -45,7 +45,7 @@ pub fn plan_from_backup(backup: &[u8], manifest: &Manifest) -> Result<proto::Pla
         |error: &dyn std::error::Error| Status::internal(format!("cannot read the cluster's state: {error}"));
     let mut loader = StateLoader::default();
     // Saved files may be encrypted, and no plan depends on them.
-    let head = read_backup(backup, |_| (), |row| loader.extend((row.0 != Table::Files).then_some(row)));
+    let head = read_backup(backup, |_| (), |row| loader.extend((row.0 != StateTable::Files).then_some(row)));
     let head = head.map_err(|error| unreadable(&error))?;
     let state = loader.finish().map_err(|error| unreadable(&error))?;
 

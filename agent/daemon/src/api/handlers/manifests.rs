@@ -10,7 +10,7 @@ use blixard_proto::api as proto;
 use tonic::{Response, Status};
 
 use crate::api::view::{manifests, releases};
-use crate::api::{Service, check_size, in_background, parse, to_status};
+use crate::api::{ApiService, check_size, in_background, parse, to_status};
 use crate::manifest_upload::{EncodedManifest, Submission, UploadError};
 
 /// A user's manifest file up to this size takes one log entry, which is faster than an upload.
@@ -18,7 +18,7 @@ const MAX_INLINE_BYTES: usize = 1 << 20;
 /// With more instances, listing their releases takes too long for a read of the state.
 const MAX_READ_RELEASES: usize = 2000;
 
-impl Service {
+impl ApiService {
     pub(crate) async fn apply_manifest(
         &self,
         proto::ManifestRequest { json, from, revision }: proto::ManifestRequest,

@@ -8,9 +8,9 @@ use blixard_core::state::State;
 use blixard_model::command::Command;
 use blixard_model::limits;
 use blixard_model::manifest::LiveMode;
-use blixard_model::migration::Phase;
+use blixard_model::migration::AttemptPhase;
 use blixard_model::refusal::{CopyRefusal, Refusal, RefusalReason};
-use blixard_model::replication::Handover;
+use blixard_model::replication::VolumeHandover;
 use blixard_model::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api as proto;
 use blixard_proto::state::copy_date;
@@ -22,12 +22,12 @@ use crate::api::middleware::redaction::Redaction;
 use crate::api::middleware::scope::VmScope;
 use crate::api::view::maintenance::end_drain_command;
 use crate::api::view::standbys::target_obstacle;
-use crate::api::{Service, check_size, parse, refusal_status};
+use crate::api::{ApiService, check_size, parse, refusal_status};
 
 /// A host that lacks a runner looks for it every second.
 const RUNNER_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Service {
+impl ApiService {
     pub(crate) async fn move_instance(&self, request: proto::MoveRequest) -> Result<proto::MoveReply, Status> {
         let command = self.move_command(&request).await?;
         let instance: InstanceId = parse(&request.instance)?;
@@ -211,8 +211,8 @@ fn cancellation(state: &State, instance: InstanceId) -> Result<Option<Command>, 
         (Some(source), None, Some(migration)) if migration.phase.is_undecided() => Err(Status::failed_precondition(
             format!("cannot cancel the move of {instance}: {}", part_of_drain(state, source)),
         )),
-        (_, None, Some(migration)) if migration.phase == Phase::Aborting && !moves_volumes => Ok(None),
-        (_, None, Some(migration)) if migration.phase == Phase::Activating => {
+        (_, None, Some(migration)) if migration.phase == AttemptPhase::Aborting && !moves_volumes => Ok(None),
+        (_, None, Some(migration)) if migration.phase == AttemptPhase::Activating => {
             Err(Status::failed_precondition(format!(
                 "cannot cancel the move of {instance}: it has already switched to {}; hint: move it back once it has arrived",
                 state.name_of(migration.to)
@@ -239,7 +239,7 @@ fn source_of_move(state: &State, id: &InstanceId) -> Result<NodeId, Status> {
     let instance = state.instances().get(id).ok_or_else(|| unknown(id))?;
     let why = match (state.volumes_on(id), instance.standby().and_then(|standby| standby.handover)) {
         // The drain would start the move again.
-        (Some(primary), Some(Handover::Drain)) if instance.placement.is_some() => part_of_drain(state, primary),
+        (Some(primary), Some(VolumeHandover::Drain)) if instance.placement.is_some() => part_of_drain(state, primary),
         (Some(primary), Some(_)) => return Ok(primary),
         (Some(primary), None) if instance.incoming_copy().is_some() => {
             format!("it has already switched to {}; hint: move it back once it has arrived", state.name_of(primary))

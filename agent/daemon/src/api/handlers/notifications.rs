@@ -6,11 +6,11 @@ use blixard_proto::api as proto;
 use blixard_proto::rpc::Rpc;
 use tonic::Status;
 
-use crate::api::Service;
+use crate::api::ApiService;
 use crate::api::middleware::audit;
 use crate::notifications::Notifier;
 
-impl Service {
+impl ApiService {
     pub(crate) async fn test_targets(
         &self,
         request: &proto::TestNotificationsRequest,

@@ -11,7 +11,7 @@ use blixard_core::membership::{check_removal, is_working_server};
 use blixard_core::predict::forecast::DrainedVolumes;
 use blixard_core::schedule::maintenance::admission::check_request;
 use blixard_core::state::State;
-use blixard_model::command::{Command, Entry};
+use blixard_model::command::{Command, LogEntry};
 use blixard_model::manifest::Manifest;
 use blixard_model::refusal::{Refusal, RefusalReason};
 use blixard_model::types::VmName;
@@ -27,14 +27,14 @@ use super::what_if::forecast_of;
 use super::{drain, live_migration};
 use crate::api::middleware::audit;
 use crate::api::view::plans::{self, Drains};
-use crate::api::{Caller, Service, in_background, parse, refusal_status, refusal_status_in, to_status};
+use crate::api::{ApiCaller, ApiService, in_background, parse, refusal_status, refusal_status_in, to_status};
 use crate::host_report::volumes::copies::UNCLEAN_COPY;
 
-impl Service {
+impl ApiService {
     pub(crate) async fn plan_request(&self, request: proto::PlanOperationRequest) -> Result<OperationPlan, Status> {
         // An operation that is newer than this agent decodes as none.
         let operation = request.operation.ok_or_else(|| Status::unimplemented("cannot plan an unknown operation"))?;
-        if let Some(caller) = Caller::current() {
+        if let Some(caller) = ApiCaller::current() {
             caller.require_role(rpc_of(&operation).policy().role, "this operation")?;
         }
 
@@ -112,7 +112,7 @@ impl Service {
     }
 
     async fn plan_with(&self, command: Command, drains: Drains) -> Result<OperationPlan, Status> {
-        if let Some(caller) = Caller::current() {
+        if let Some(caller) = ApiCaller::current() {
             audit::authorise_command(&caller, &command)?;
         }
         self.with_copy(move |state, raft_status| {
@@ -171,7 +171,7 @@ fn rehearse(copy: &mut State, raft_status: &RaftStatus, command: Command) -> Res
     if let Some(refusal) = refusal.filter(|refusal| !matches!(refusal, Refusal::ReplicaWarmingUp { .. })) {
         return Err(refusal_status(RefusalReason::Typed(&refusal)));
     }
-    let entry = Entry { at: now(), decided_in: Some(raft_status.term), request: None, command };
+    let entry = LogEntry { at: now(), decided_in: Some(raft_status.term), request: None, command };
     let reply = copy.apply(raft_status.applied + 1, raft_status.term, &entry).answer.reply;
     reply.refusal().map_or(Ok(()), |reason| Err(refusal_status_in(copy, reason)))
 }

@@ -9,9 +9,9 @@ use blixard_proto::rpc::Rpc;
 use tonic::Status;
 
 use crate::api::middleware::audit;
-use crate::api::{Service, parse};
+use crate::api::{ApiService, parse};
 
-impl Service {
+impl ApiService {
     /// Kills an instance if this host's own state says that the requested generation is being stopped here.
     pub(crate) async fn power_off(
         &self,

@@ -11,7 +11,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::api::middleware::audit;
-use crate::api::{Caller, parse, to_status};
+use crate::api::{ApiCaller, parse, to_status};
 
 /// Refuses a runner that belongs to no VM, and records a user's request otherwise.
 pub async fn admit(handle: &Handle, request: &ReplayRequest) -> Result<(), Status> {
@@ -27,7 +27,7 @@ pub async fn admit(handle: &Handle, request: &ReplayRequest) -> Result<(), Statu
         vm = vm_of_runner(handle, &runner)?;
     }
 
-    let caller = Caller::read(request.headers());
+    let caller = ApiCaller::read(request.headers());
     let Some(vm) = vm else {
         let user = caller.map(|caller| caller.person);
         tracing::warn!(user, host, %runner, "refused to fetch a runner that belongs to no VM");
@@ -36,7 +36,7 @@ pub async fn admit(handle: &Handle, request: &ReplayRequest) -> Result<(), Statu
         )));
     };
 
-    if let Some(Caller { person, .. }) = caller {
+    if let Some(ApiCaller { person, .. }) = caller {
         let description = format!("fetch the runner {runner} of {vm} on {host}");
         let record = AuditAction { user: person, description, instance: None, vm: Some(vm), node: Some(node) };
         tokio::spawn(audit::record(handle.clone(), record));

@@ -9,12 +9,12 @@ use blixard_proto::api as proto;
 use tonic::Status;
 
 use crate::api::view::trials::{self, Prerequisites};
-use crate::api::{Service, in_background};
+use crate::api::{ApiService, in_background};
 
 /// `explain` must also respond on a host whose store hangs.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Service {
+impl ApiService {
     /// Adds the explanation to the first instance of each VM. The runners of its replicas differ only in their names.
     pub(crate) async fn explain_rehearsals(&self, instances: &mut [proto::Explained]) -> Result<(), Status> {
         let mut first_of_vm = BTreeMap::new();

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::host_loss::takeovers;
 use super::host_reports::{HostReports, booted_runner};
-use crate::api::{Service, node_named, parse};
+use crate::api::{ApiService, node_named, parse};
 
 /// An instance has up to four runners: the declared one, the one that it runs, the one before its update, and the booted one.
 pub(crate) const MAX_TRACKED_INSTANCES: usize = limits::EXAMINED_RUNNERS.max / 4;
@@ -27,7 +27,7 @@ enum Kept {
     Takeovers(BTreeSet<InstanceId>),
 }
 
-impl Service {
+impl ApiService {
     pub(crate) async fn list_runners(
         &self,
         request: proto::ListGuestRunnersRequest,

@@ -1,15 +1,15 @@
 //! The saved files of guests: their deletion, and the secret that seals them in a backup of the cluster.
 
 use blixard_cluster::pki::ClusterSecret;
-use blixard_core::state::{Cluster, State};
+use blixard_core::state::{ClusterRecord, State};
 use blixard_model::command::Command;
 use blixard_model::types::{InstanceId, NodeId};
 use blixard_proto::api as proto;
 use tonic::Status;
 
-use crate::api::Service;
+use crate::api::ApiService;
 
-impl Service {
+impl ApiService {
     /// Deletes the saved files of a removed instance, and returns the log index of that change.
     pub(crate) async fn delete_kept_files(&self, instance: InstanceId) -> Result<u64, Status> {
         self.await_fresh(proto::Freshness::Linearizable).await?;
@@ -29,7 +29,7 @@ impl Service {
         if state.saved_files().is_empty() || self.backup_secret(state).is_some() {
             return Vec::new();
         }
-        let Some(current) = state.cluster().and_then(Cluster::secret) else { return Vec::new() };
+        let Some(current) = state.cluster().and_then(ClusterRecord::secret) else { return Vec::new() };
         let holders = state.servers().filter(|(_, server)| server.secrets.is_some_and(|ids| ids.contains(current)));
         let mut holders: Vec<_> = holders.map(|(id, _)| *id).collect();
         // Two servers with outdated registrations would pass the request back and forth.

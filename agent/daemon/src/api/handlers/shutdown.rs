@@ -4,11 +4,11 @@ use blixard_model::command::Command;
 use blixard_proto::api as proto;
 use tonic::Status;
 
-use crate::api::Service;
+use crate::api::ApiService;
 
 const MAX_TIMEOUT_SECONDS: u32 = 86_400;
 
-impl Service {
+impl ApiService {
     /// Returns the log index of the change.
     pub(crate) async fn change_shutdown(&self, request: proto::ShutDownClusterRequest) -> Result<u64, Status> {
         let proto::ShutDownClusterRequest { timeout_seconds, cancel } = request;

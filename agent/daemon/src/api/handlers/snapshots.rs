@@ -8,9 +8,9 @@ use blixard_proto::api as proto;
 use blixard_sys::error_chain;
 use tonic::Status;
 
-use crate::api::{Service, check_size, parse};
+use crate::api::{ApiService, check_size, parse};
 
-impl Service {
+impl ApiService {
     pub(crate) async fn host_snapshots(&self, instance: &str) -> Result<proto::ListHostSnapshotsReply, Status> {
         let instance: InstanceId = parse(instance)?;
         let volumes = self.instances()?.volumes();

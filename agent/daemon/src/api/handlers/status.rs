@@ -15,7 +15,7 @@ use super::host_loss::check_survival;
 use super::host_reports;
 use crate::api::view::leaderless::{Awaited, UnregisteredReboot};
 use crate::api::view::standbys::Relays;
-use crate::api::{Service, to_status, view};
+use crate::api::{ApiService, to_status, view};
 
 /// Maximum time for which one read may block state changes, once it has covered `MIN_PAGE_SIZE` instances.
 const MAX_READ_TIME: Duration = Duration::from_millis(2);
@@ -23,7 +23,7 @@ const MIN_PAGE_SIZE: usize = 200;
 
 /// Returns the full status. A read blocks applying entries, so instances are read in pages with a yield in between.
 /// Later pages may therefore be newer than the index in the reply.
-pub(crate) async fn status(api: &Service, handle: &Handle) -> Result<proto::StatusReply, Status> {
+pub(crate) async fn status(api: &ApiService, handle: &Handle) -> Result<proto::StatusReply, Status> {
     let reports = &api.host_reports;
     let relays = host_reports::relays(&reports.borrow());
     let routes = host_reports::provider_routes(&reports.borrow());
@@ -135,7 +135,7 @@ fn upgraded_hosts(handle: &Handle) -> Result<BTreeSet<String>, Status> {
 }
 
 /// Marks the reachable servers that do not follow the leader as out of sync, and adds their problems.
-fn show_lagging_servers(api: &Service, handle: &Handle, reply: &mut proto::StatusReply) -> Result<(), Status> {
+fn show_lagging_servers(api: &ApiService, handle: &Handle, reply: &mut proto::StatusReply) -> Result<(), Status> {
     let lagging = handle.lagging();
     if lagging.is_empty() {
         return Ok(());
@@ -164,14 +164,14 @@ fn show_certificate_expiry(handle: &Handle, reply: &mut proto::StatusReply) {
 }
 
 /// Adds the problems of the servers that hosts list, and that have not joined.
-fn show_unjoined_servers(api: &Service, handle: &Handle, reply: &mut proto::StatusReply) -> Result<(), Status> {
+fn show_unjoined_servers(api: &ApiService, handle: &Handle, reply: &mut proto::StatusReply) -> Result<(), Status> {
     let listed = host_reports::listed_servers(&api.host_reports.borrow());
     let problems = handle.read(|state, _| view::unjoined::problems(state, listed));
     reply.add_problems(problems.map_err(|error| to_status(&error))?);
     Ok(())
 }
 
-fn show_own_port_faults(api: &Service, reply: &mut proto::StatusReply) {
+fn show_own_port_faults(api: &ApiService, reply: &mut proto::StatusReply) {
     let host = reply.cluster.as_ref().map_or_default(|cluster| cluster.answered_by.clone());
     reply.add_problems(api.ports.borrow().faults.values().map(|fault| view::port_fault(&host, fault)));
 }
@@ -193,7 +193,7 @@ fn advise_only_rejoin(reason: &str, reply: &mut proto::StatusReply) {
 }
 
 /// Corrects explanations for the hosts whose loss or reboot no leader could record.
-pub(crate) fn explain_unreachable(api: &Service, instances: &mut [proto::Explained]) -> Result<(), Status> {
+pub(crate) fn explain_unreachable(api: &ApiService, instances: &mut [proto::Explained]) -> Result<(), Status> {
     let unreachable = unreachable_without_quorum(api, &api.handle()?)?;
     let hosts: BTreeSet<String> = api.read(|state, _| {
         unreachable.iter().filter(|node| state.is_alive(**node)).map(|node| state.name_of(*node)).collect()
@@ -209,7 +209,7 @@ pub(crate) fn explain_unreachable(api: &Service, instances: &mut [proto::Explain
 }
 
 /// Returns this host's reboot, if the host cannot register it. It starts no VM before that.
-pub(crate) fn unregistered_reboot(api: &Service, handle: &Handle) -> Result<Option<UnregisteredReboot>, Status> {
+pub(crate) fn unregistered_reboot(api: &ApiService, handle: &Handle) -> Result<Option<UnregisteredReboot>, Status> {
     let is_level_outdated = handle.outdated_level().is_some();
     let read = handle.read(|state, raft_status| {
         let member = state.nodes().get(&raft_status.node)?;
@@ -228,7 +228,7 @@ pub(crate) fn unregistered_reboot(api: &Service, handle: &Handle) -> Result<Opti
 
 /// Returns the hosts that this server finds unreachable while it has no leader. It has no links to workers, so their
 /// reports decide.
-fn unreachable_without_quorum(api: &Service, handle: &Handle) -> Result<BTreeSet<NodeId>, Status> {
+fn unreachable_without_quorum(api: &ApiService, handle: &Handle) -> Result<BTreeSet<NodeId>, Status> {
     let mut unreachable = handle.unreachable_servers();
     let reporters = host_reports::reporters(&api.host_reports.borrow());
     let read = handle.read(|state, raft_status| {

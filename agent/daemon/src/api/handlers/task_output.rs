@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use blixard_host::run_dir::RunDir;
-use blixard_host::task_output::{self, Batch, End, Stream};
+use blixard_host::task_output::{self, FrameBatch, OutputStream, RecordingEnd};
 use blixard_model::types::TaskId;
 use blixard_proto::api::{self as proto, TaskOutputEnd};
 use tonic::Status;
 
-use crate::api::{Service, parse};
+use crate::api::{ApiService, parse};
 
 /// The amount of output in one response.
 const BATCH_BYTES: u64 = 512 << 10;
@@ -25,7 +25,7 @@ pub struct TaskFiles {
     pub tasks_dir: PathBuf,
 }
 
-impl Service {
+impl ApiService {
     pub(crate) async fn task_output(
         &self,
         request: &proto::ReadTaskOutputRequest,
@@ -64,20 +64,22 @@ fn read(files: &TaskFiles, task: TaskId, offset: u64, is_active: bool) -> io::Re
 }
 
 fn reply(path: &Path, offset: u64, may_grow: bool) -> io::Result<proto::ReadTaskOutputReply> {
-    let (Batch { chunks, next, end }, exists) = match task_output::read(path, offset, BATCH_BYTES) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => (Batch { next: offset, ..Batch::default() }, false),
+    let (FrameBatch { chunks, next, end }, exists) = match task_output::read(path, offset, BATCH_BYTES) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            (FrameBatch { next: offset, ..FrameBatch::default() }, false)
+        }
         batch => (batch?, true),
     };
     let end = match end {
-        Some(End::Complete) => TaskOutputEnd::Complete,
-        Some(End::TooLarge) => TaskOutputEnd::TooLarge,
-        Some(End::NoSpace) => TaskOutputEnd::NoSpace,
+        Some(RecordingEnd::Complete) => TaskOutputEnd::Complete,
+        Some(RecordingEnd::TooLarge) => TaskOutputEnd::TooLarge,
+        Some(RecordingEnd::NoSpace) => TaskOutputEnd::NoSpace,
         None if may_grow || !chunks.is_empty() => TaskOutputEnd::Open,
         None if !exists => TaskOutputEnd::Missing,
-        None | Some(End::Interrupted) => TaskOutputEnd::Interrupted,
+        None | Some(RecordingEnd::Interrupted) => TaskOutputEnd::Interrupted,
     };
-    let chunk = |task_output::Chunk { stream, at, data }| proto::TaskOutputChunk {
-        is_stderr: stream == Stream::Stderr,
+    let chunk = |task_output::OutputChunk { stream, at, data }| proto::TaskOutputChunk {
+        is_stderr: stream == OutputStream::Stderr,
         at,
         data,
     };
@@ -102,7 +104,7 @@ mod tests {
             (reply.chunks.len(), reply.end())
         };
         assert_eq!([seen(0, true), seen(0, false)], [(0, Open), (0, Missing)]);
-        Writer::create(&task_output::path(dir.path(), task)).unwrap().append(Stream::Stdout, 0, b"text");
+        Writer::create(&task_output::path(dir.path(), task)).unwrap().append(OutputStream::Stdout, 0, b"text");
         assert_eq!(seen(0, true), (0, Open), "a file from before the start is not this task's");
         run_dir::write(&files.run_dir.task(task), &()).unwrap();
         let next = read(&files, task, 0, true).unwrap().next;

@@ -5,9 +5,9 @@ use blixard_model::types::{Resources, Timestamp};
 use blixard_proto::api as proto;
 use tonic::Status;
 
-use crate::api::{Service, parse};
+use crate::api::{ApiService, parse};
 
-impl Service {
+impl ApiService {
     pub(crate) async fn submit_task(&self, request: proto::RunTaskRequest) -> Result<proto::RunTaskReply, Status> {
         let spec = spec(request)?;
         let CommandResponse { index, reply } = self.propose(Command::RunTask(spec)).await?;

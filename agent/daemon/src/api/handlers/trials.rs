@@ -15,12 +15,12 @@ use super::manifests::parse_manifest;
 use super::volume_jobs::{find, parse_id};
 use crate::api::middleware::audit;
 use crate::api::view::trials;
-use crate::api::{Service, check_size, in_background, parse};
+use crate::api::{ApiService, check_size, in_background, parse};
 use crate::volume_jobs::{JobDir, JobId, StopRequest};
 
 const MAX_TIMEOUT_SECONDS: u64 = 24 * 3600;
 
-impl Service {
+impl ApiService {
     pub(crate) async fn trial_plans(&self, request: proto::PlanTrialsRequest) -> Result<Vec<proto::TrialPlan>, Status> {
         if request.manifest.is_empty() {
             let instance: InstanceId = parse(&request.instance)?;

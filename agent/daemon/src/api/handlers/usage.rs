@@ -8,10 +8,10 @@ use futures_util::future::join_all;
 use tonic::Status;
 
 use crate::api::middleware::scope::VmScope;
-use crate::api::{Service, in_background, parse};
-use crate::usage::{Source, running_units};
+use crate::api::{ApiService, in_background, parse};
+use crate::usage::{SampleSource, running_units};
 
-impl Service {
+impl ApiService {
     /// Returns the counters of this host and its instances.
     pub(crate) async fn host_usage(&self) -> Result<proto::MeasureHostReply, Status> {
         let scope = VmScope::current();
@@ -48,15 +48,15 @@ impl Service {
         let range = request.range();
         let scope = VmScope::current();
 
-        let mut sources = vec![Source::Host];
+        let mut sources = vec![SampleSource::Host];
         if !request.instance.is_empty() {
             let instance: InstanceId = parse(&request.instance)?;
             scope.require_vm(instance.vm.as_str())?;
-            sources = vec![Source::Instance(instance)];
+            sources = vec![SampleSource::Instance(instance)];
         } else if range == proto::UsageRange::Now {
             self.read(|state, raft_status| {
                 let here = state.placed_on(raft_status.node).filter(|id| scope.has_vm(id.vm.as_str()));
-                sources.extend(here.cloned().map(Source::Instance));
+                sources.extend(here.cloned().map(SampleSource::Instance));
             })?;
         }
 

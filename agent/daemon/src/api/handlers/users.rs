@@ -8,9 +8,9 @@ use blixard_model::types::{Timestamp, UserName, UserRole};
 use blixard_proto::api as proto;
 use tonic::Status;
 
-use crate::api::{Caller, Service, check_size, parse};
+use crate::api::{ApiCaller, ApiService, check_size, parse};
 
-impl Service {
+impl ApiService {
     pub(crate) async fn create_user(&self, request: proto::AddUserRequest) -> Result<proto::AddUserReply, Status> {
         let proto::User { name, role, expires, vms, .. } = request.limited_user.or(request.user).unwrap_or_default();
         check_size(limits::USER_VMS, "vms", vms.len())?;
@@ -49,7 +49,7 @@ impl Service {
     }
 
     pub(crate) fn describe_caller(&self) -> Result<proto::WhoAmIReply, Status> {
-        let caller = Caller::current().ok_or_else(|| Status::failed_precondition("the caller is a host"))?;
+        let caller = ApiCaller::current().ok_or_else(|| Status::failed_precondition("the caller is a host"))?;
         self.read(|state, raft_status| {
             let stored = caller.person.parse::<UserName>().ok().and_then(|name| state.users().get(&name));
             let user = proto::User {

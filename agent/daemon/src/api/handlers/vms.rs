@@ -9,7 +9,7 @@ use blixard_model::types::{Generation, InstanceId, VmName};
 use blixard_proto::api::Freshness;
 use tonic::{Code, Status};
 
-use crate::api::Service;
+use crate::api::ApiService;
 
 /// Timeout for a host to confirm the stop of an instance that has already exited.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,7 +48,7 @@ fn exited(state: &State, id: &InstanceId, generation: Generation) -> Option<Exit
     Some(if are_all_down { Exited::AllUnplaced } else { Exited::Unplaced })
 }
 
-impl Service {
+impl ApiService {
     /// Runs an instance again that has exited in `generation`. Returns the log index, or 0 if nothing was left to do.
     pub(crate) async fn start_exited(&self, id: &InstanceId, generation: Generation) -> Result<u64, Status> {
         let _starting = self.starting.lock().await;

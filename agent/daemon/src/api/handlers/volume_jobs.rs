@@ -10,10 +10,10 @@ use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_sys::error_chain;
 use tonic::Status;
 
-use crate::api::middleware::caller::Caller;
+use crate::api::middleware::caller::ApiCaller;
 use crate::api::middleware::scope::VmScope;
 use crate::api::middleware::{audit, permissions};
-use crate::api::{Service, check_size, parse};
+use crate::api::{ApiService, check_size, parse};
 use crate::config::Backups;
 use crate::volume_jobs::{JobDir, JobId, JobRecord, StopRequest};
 
@@ -23,7 +23,7 @@ const MAX_ACTIVE_JOBS: usize = 1000;
 const MAX_NAME_BYTES: usize = limits::BACKUP_NAME.max;
 const MAX_PEERS: usize = limits::VOLUME_JOBS.max;
 
-impl Service {
+impl ApiService {
     /// Queues a job, which the agent then starts. A repeated request returns the existing job.
     pub(crate) fn start_job(&self, request: proto::StartVolumeJobRequest) -> Result<proto::VolumeJob, Status> {
         let proto::StartVolumeJobRequest { host, id, spec, trial } = request;
@@ -32,7 +32,7 @@ impl Service {
         let (jobs, backups) = self.instances()?.volume_jobs();
         let (operation, instance) = validate(&spec)?;
         if !operation.is_listing()
-            && let Some(caller) = Caller::current()
+            && let Some(caller) = ApiCaller::current()
         {
             caller.require_role(Some(permissions::WORK_ON_VOLUMES), format!("a {operation} job"))?;
         }

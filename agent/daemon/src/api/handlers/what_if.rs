@@ -18,9 +18,9 @@ use tonic::Status;
 use super::manifests::parse_manifest;
 use crate::api::view::unknowns::{self, Unknowns};
 use crate::api::view::{floating_moves, forecast, survival};
-use crate::api::{Service, check_size, node_named, parse};
+use crate::api::{ApiService, check_size, node_named, parse};
 
-impl Service {
+impl ApiService {
     pub(crate) async fn analyse(&self, request: proto::WhatIfRequest) -> Result<proto::WhatIfReply, Status> {
         let change = request.change.ok_or_else(|| Status::unimplemented("this agent does not know the change"))?;
         self.with_copy(move |state, raft_status| analyse(state, raft_status, change)).await

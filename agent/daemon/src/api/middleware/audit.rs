@@ -11,9 +11,9 @@ use blixard_model::untrusted::abbreviate;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::caller::Caller;
+use super::caller::ApiCaller;
 use super::permissions;
-use crate::api::{Service, refusal_status_in, to_status};
+use crate::api::{ApiService, refusal_status_in, to_status};
 use crate::telemetry::traces::Span;
 
 /// Maximum length of a list of names in a record.
@@ -23,7 +23,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Limits the records that wait for a quorum. Any further one is tried once.
 static RETRIES: Semaphore = Semaphore::const_new(2000);
 
-impl Service {
+impl ApiService {
     /// Proposes `command` on behalf of the current caller.
     pub(crate) async fn propose(&self, command: Command) -> Result<CommandResponse, Status> {
         // The leader checks this too, unless it runs an earlier release.
@@ -32,7 +32,7 @@ impl Service {
 
         let mut record = None;
         let mut trace = None;
-        if let Some(caller) = Caller::current() {
+        if let Some(caller) = ApiCaller::current() {
             authorise_command(&caller, &command)?;
             if let Some(action) = self.read(|state, _| command_action(state, &command))? {
                 record = Some(AuditAction { user: caller.person, ..action });
@@ -51,7 +51,7 @@ impl Service {
     /// Records a caller's action that has no command. Runs in the background, because a console must open even without
     /// a quorum.
     pub(crate) fn record_action(&self, action: AuditAction) {
-        let Some(Caller { person, .. }) = Caller::current() else { return };
+        let Some(ApiCaller { person, .. }) = ApiCaller::current() else { return };
         let Ok(handle) = self.handle() else { return };
         self.runtime.spawn(record(handle, AuditAction { user: person, ..action }));
     }
@@ -97,7 +97,7 @@ pub fn instance_action(operation: &str, instance: &InstanceId) -> AuditAction {
 }
 
 /// Rejects a command that requires a higher role than its RPC, unless the caller has that role.
-pub(crate) fn authorise_command(caller: &Caller, command: &Command) -> Result<(), Status> {
+pub(crate) fn authorise_command(caller: &ApiCaller, command: &Command) -> Result<(), Status> {
     if abandons_volumes(command) {
         caller.require_role(Some(permissions::ABANDON_VOLUMES), "abandoning volumes")?;
     }

@@ -13,7 +13,7 @@ use blixard_model::limits;
 use blixard_model::types::{NodeName, UserRole};
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{Freshness, IdentifyRequest, MAX_REPLY_BYTES};
-use blixard_proto::rpc::{Policy, Rpc};
+use blixard_proto::rpc::{Rpc, RpcPolicy};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Bytes, Frame};
@@ -23,11 +23,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::caller::Caller;
+use super::caller::ApiCaller;
 use super::concurrency::RequestLimiter;
 use super::routing::{buffer_request, size_limit};
 use super::scope::VmScope;
-use crate::api::{ApiRouter, Service, parse};
+use crate::api::{ApiRouter, ApiService, parse};
 use crate::telemetry::traces::{self, Span};
 
 /// Interval between user lookups on an open stream. Bounds how long a stream outlives its user.
@@ -39,7 +39,7 @@ const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The credential that identifies a caller.
 #[derive(Clone, Debug)]
-pub enum Credential {
+pub enum CallerCredential {
     /// A local account with access to the API socket, which grants all permissions.
     Local {
         uid: u32,
@@ -54,11 +54,11 @@ pub enum Credential {
 pub struct AuthenticatedApi {
     router: ApiRouter,
     limiter: RequestLimiter,
-    credential: Credential,
+    credential: CallerCredential,
 }
 
 impl AuthenticatedApi {
-    pub fn new(api: Service, credential: Credential) -> Self {
+    pub fn new(api: ApiService, credential: CallerCredential) -> Self {
         Self { limiter: api.limiter.clone(), router: ApiRouter::new(api), credential }
     }
 
@@ -70,13 +70,13 @@ impl AuthenticatedApi {
     ///
     /// # Errors
     /// `Unauthenticated` if there is no such user; another code if no server can perform the lookup.
-    pub async fn caller(&self, freshness: Freshness) -> Result<Caller, Status> {
+    pub async fn caller(&self, freshness: Freshness) -> Result<ApiCaller, Status> {
         let (hash, is_password) = match &self.credential {
-            Credential::Local { uid, host, sudo_user } => {
-                return Ok(Caller::from_account(*uid, host, sudo_user.as_deref()));
+            CallerCredential::Local { uid, host, sudo_user } => {
+                return Ok(ApiCaller::from_account(*uid, host, sudo_user.as_deref()));
             }
-            Credential::User(CredentialHash::Certificate(hash)) => (hash, false),
-            Credential::User(CredentialHash::Password(hash)) => (hash, true),
+            CallerCredential::User(CredentialHash::Certificate(hash)) => (hash, false),
+            CallerCredential::User(CredentialHash::Password(hash)) => (hash, true),
         };
         let request =
             IdentifyRequest { freshness: freshness.into(), hash: hash.to_string(), is_password, enforces_limits: true };
@@ -89,7 +89,7 @@ impl AuthenticatedApi {
             })??
             .into_inner();
         let scope = VmScope::parse(user.vms.iter().map(String::as_str))?;
-        Ok(Caller { role: parse(&user.role)?, person: user.name, scope, trace: None })
+        Ok(ApiCaller { role: parse(&user.role)?, person: user.name, scope, trace: None })
     }
 
     /// Authorises and handles a request, or returns the rejection.
@@ -99,11 +99,11 @@ impl AuthenticatedApi {
 
     async fn authorise(self, request: ApiRequest) -> Result<ApiResponse, Status> {
         let mut caller = self.caller(Freshness::Stale).await?;
-        let least = Policy::of(rpc_name(&request)).role;
+        let least = RpcPolicy::of(rpc_name(&request)).role;
         let is_read_only = least == Some(UserRole::Viewer);
         // Viewers cannot submit manifests, so they must not make the agent buffer one.
         let limit = if caller.role == UserRole::Viewer { limits::REQUEST } else { size_limit(&request) };
-        let (mut request, permit) = if let Credential::User(_) = self.credential {
+        let (mut request, permit) = if let CallerCredential::User(_) = self.credential {
             caller.require_role(least, "this operation")?;
             let rpc = Rpc::from_name(rpc_name(&request)).expect("no role may call an unknown RPC");
             let permit = self.limiter.acquire(&caller.person).await?;

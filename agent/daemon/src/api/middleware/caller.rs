@@ -17,11 +17,11 @@ const VMS_HEADER: &str = "blixard-vms";
 
 tokio::task_local! {
     /// The caller of the current request; `None` for a host's own requests.
-    static CALLER: Option<Caller>;
+    static CALLER: Option<ApiCaller>;
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Caller {
+pub struct ApiCaller {
     /// A user name, or a host account such as `root@alpha`.
     pub person: String,
     pub role: UserRole,
@@ -29,7 +29,7 @@ pub struct Caller {
     pub trace: Option<TraceParent>,
 }
 
-impl Caller {
+impl ApiCaller {
     /// Returns the caller for a local account, named from `/etc/passwd` if possible. `sudo_user` is trusted only from
     /// root.
     pub(crate) fn from_account(uid: u32, host: &NodeName, sudo_user: Option<&str>) -> Self {
@@ -105,7 +105,7 @@ mod tests {
     fn account_names_are_used_only_if_printable() {
         let passwd = "root:x:0:0::/root:/bin/sh\ndeploy:x:1000:1001::/:\nb\u{1b}d:x:1001:100::/:\n";
         assert_eq!([1000, 1001, 100].map(|uid| account_name(passwd, uid)), [Some("deploy".to_owned()), None, None]);
-        let by_sudo = |name| Caller::from_account(0, &"alpha".parse().unwrap(), Some(name)).person;
+        let by_sudo = |name| ApiCaller::from_account(0, &"alpha".parse().unwrap(), Some(name)).person;
         assert_eq!(["deploy", "root", "a: drain b"].map(by_sudo), ["deploy as root@alpha", "root@alpha", "root@alpha"]);
     }
 }

@@ -10,7 +10,7 @@ use blixard_cluster::transport::{ApiRequest, ApiResponse, NOT_HERE, ProxyError, 
 use blixard_model::limits::{self, Excess, Limit};
 use blixard_proto::api::api_server::ApiServer;
 use blixard_proto::compat::mark_outdated_agent;
-use blixard_proto::rpc::{Policy, Retry, Routing, Rpc};
+use blixard_proto::rpc::{ForwardRetry, Routing, Rpc, RpcPolicy};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ use tonic::Status;
 use tonic::server::NamedService;
 
 use crate::api::handlers::instance::{forward_with_timeout, server_response_timeout};
-use crate::api::{Service, Stage};
+use crate::api::{AgentStage, ApiService};
 
 /// Returns the last segment of the path, which is the RPC's name whether or not the request is marked for a host.
 pub fn method<B>(request: &http::Request<B>) -> &str {
@@ -27,7 +27,7 @@ pub fn method<B>(request: &http::Request<B>) -> &str {
 
 /// Returns which host handles `request`.
 pub fn routing_of<B>(request: &http::Request<B>) -> Routing {
-    Policy::of(method(request)).routing
+    RpcPolicy::of(method(request)).routing
 }
 
 /// Returns the maximum size of `request`.
@@ -41,17 +41,17 @@ pub fn size_limit<B>(request: &http::Request<B>) -> Limit {
 /// The API with request routing. Used after authentication, and directly for the agent's own requests.
 #[derive(Clone)]
 pub struct ApiRouter {
-    local: Service,
+    local: ApiService,
 }
 
 impl ApiRouter {
-    pub fn new(local: Service) -> Self {
+    pub fn new(local: ApiService) -> Self {
         Self { local }
     }
 }
 
 impl NamedService for ApiRouter {
-    const NAME: &'static str = ApiServer::<Service>::NAME;
+    const NAME: &'static str = ApiServer::<ApiService>::NAME;
 }
 
 impl tower::Service<ApiRequest> for ApiRouter {
@@ -83,28 +83,30 @@ impl ApiRouter {
             let stage = self.local.stage.borrow_and_update().clone();
             let request = buffered.clone();
             let response = match (&stage, routing_of(&request)) {
-                (Stage::Member(handle) | Stage::Worker(handle), Routing::NamedHost | Routing::InstanceHost) => {
-                    self.local.handle_host_scoped(handle, request).await
-                }
-                (Stage::Worker(handle), _) if method(&request) == Rpc::Status.name() => {
+                (
+                    AgentStage::Member(handle) | AgentStage::Worker(handle),
+                    Routing::NamedHost | Routing::InstanceHost,
+                ) => self.local.handle_host_scoped(handle, request).await,
+                (AgentStage::Worker(handle), _) if method(&request) == Rpc::Status.name() => {
                     forward_to_server(handle, request).await.map_err(|error| self.local.with_stalled_guests(error))?
                 }
-                (Stage::Worker(handle), Routing::Server | Routing::Leader) => {
+                (AgentStage::Worker(handle), Routing::Server | Routing::Leader) => {
                     forward_to_server(handle, request).await?
                 }
-                (Stage::Member(handle), Routing::Leader) if !handle.is_leader() => {
+                (AgentStage::Member(handle), Routing::Leader) if !handle.is_leader() => {
                     forward_to_server(handle, request).await?
                 }
-                (Stage::Member(handle), _) if method(&request) == Rpc::Backup.name() => {
+                (AgentStage::Member(handle), _) if method(&request) == Rpc::Backup.name() => {
                     self.route_backup(handle, request).await
                 }
-                (Stage::Member(_), Routing::AnyHost | Routing::Server | Routing::Leader)
-                | (Stage::Worker(_), Routing::AnyHost)
-                | (Stage::Starting | Stage::Waiting(_) | Stage::ChangingRole | Stage::Failed(_), _) => {
-                    self.local.handle_buffered(request).await
-                }
+                (AgentStage::Member(_), Routing::AnyHost | Routing::Server | Routing::Leader)
+                | (AgentStage::Worker(_), Routing::AnyHost)
+                | (
+                    AgentStage::Starting | AgentStage::Waiting(_) | AgentStage::ChangingRole | AgentStage::Failed(_),
+                    _,
+                ) => self.local.handle_buffered(request).await,
             };
-            let may_change = !matches!(stage, Stage::Waiting(_) | Stage::Failed(_));
+            let may_change = !matches!(stage, AgentStage::Waiting(_) | AgentStage::Failed(_));
             if !may_change || !response.headers().contains_key(NOT_HERE) {
                 return Ok(response);
             }
@@ -148,7 +150,7 @@ fn unread(error: &(dyn std::error::Error + 'static), limit: Limit) -> Status {
 
 /// Forwards a request to each server in turn and returns the first response.
 pub async fn forward_to_server(handle: &Handle, request: ReplayRequest) -> Result<ApiResponse, Status> {
-    let policy = Policy::of(method(&request));
+    let policy = RpcPolicy::of(method(&request));
     let mut errors = Vec::new();
     for server in handle.servers() {
         let response = if policy.routing.is_host_scoped() {
@@ -159,7 +161,7 @@ pub async fn forward_to_server(handle: &Handle, request: ReplayRequest) -> Resul
         match response {
             Ok(response) => return Ok(response),
             Err(error @ (ProxyError::NotSent { .. } | ProxyError::Unimplemented { .. })) => errors.push(error),
-            Err(error @ ProxyError::NoResponse { .. }) if policy.retry == Retry::Safe => errors.push(error),
+            Err(error @ ProxyError::NoResponse { .. }) if policy.retry == ForwardRetry::Safe => errors.push(error),
             Err(error @ ProxyError::NoResponse { .. }) => {
                 let unknown = "the outcome is unknown; hint: check whether the change was applied before you try again";
                 return Err(Status::deadline_exceeded(format!("{error}: {unknown}")));

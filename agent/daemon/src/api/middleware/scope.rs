@@ -13,7 +13,7 @@ use blixard_proto::rpc::{Rpc, Scope};
 use prost::Message;
 use tonic::Status;
 
-use super::caller::Caller;
+use super::caller::ApiCaller;
 use super::redaction::Redaction;
 use crate::api::{parse, to_status};
 
@@ -34,7 +34,7 @@ impl VmScope {
 
     /// Returns the scope of the current request. A host's own requests have no limit.
     pub(crate) fn current() -> Self {
-        Caller::current().map_or_default(|caller| caller.scope)
+        ApiCaller::current().map_or_default(|caller| caller.scope)
     }
 
     pub fn is_limited(&self) -> bool {

@@ -270,7 +270,7 @@ pub(super) fn manual_reason(why: ManualFailoverReason) -> String {
 
 #[cfg(test)]
 mod tests {
-    use blixard_model::command::{Command, Entry, InstancePhase, NewNode, NodeInfo, VmReport};
+    use blixard_model::command::{Command, InstancePhase, LogEntry, NewNode, NodeInfo, VmReport};
     use blixard_model::types::{
         ClusterId, Exit, Generation, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole, Nonce, Resources,
         RestartPolicy, Term, Timestamp,
@@ -332,7 +332,7 @@ mod tests {
         fn apply(&mut self, command: Command) {
             self.1 += 1;
             let decided_in = command.is_decision().then_some(Term(1));
-            let entry = Entry { at: Timestamp(self.1), decided_in, request: None, command };
+            let entry = LogEntry { at: Timestamp(self.1), decided_in, request: None, command };
             let reply = self.0.apply(self.1, Term(1), &entry).answer.reply;
             assert!(reply.refusal().is_none(), "{reply:?}");
         }

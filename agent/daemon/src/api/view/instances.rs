@@ -573,7 +573,7 @@ fn network_problem(state: &State, id: &InstanceId, inner: &Instance) -> Option<P
 
 #[cfg(test)]
 pub mod tests {
-    use blixard_model::command::{Command, Entry, NewNode};
+    use blixard_model::command::{Command, LogEntry, NewNode};
     use blixard_model::types::{ClusterId, Hash, Hypervisor, Level, Term};
 
     use super::*;
@@ -581,7 +581,7 @@ pub mod tests {
     const TERM: Term = Term(1);
 
     fn apply(state: &mut State, index: u64, decided_in: Option<Term>, command: Command) {
-        let entry = Entry { at: Timestamp(index), decided_in, request: None, command };
+        let entry = LogEntry { at: Timestamp(index), decided_in, request: None, command };
         state.apply(index, TERM, &entry);
     }
 

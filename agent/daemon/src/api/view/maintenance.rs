@@ -1,7 +1,7 @@
 //! What drains and rolling reboots are waiting for, and the problems of those that need an operator.
 
 use blixard_core::schedule::maintenance::reboots::{self, RebootWait};
-use blixard_core::schedule::{Clock, DrainWait, Shortfall};
+use blixard_core::schedule::{DrainWait, LeaderClock, Shortfall};
 use blixard_core::state::State;
 use blixard_model::command::Downtime;
 use blixard_model::manifest::LiveMode;
@@ -131,7 +131,7 @@ pub fn pending_reboot(state: &State, node: NodeId) -> Option<Problem> {
 }
 
 /// Returns the progress of a rolling reboot.
-pub fn reboots(state: &State, lagging: &[NodeId], clock: Clock) -> Option<proto::Reboots> {
+pub fn reboots(state: &State, lagging: &[NodeId], clock: LeaderClock) -> Option<proto::Reboots> {
     let reboots = state.rolling_reboot()?;
     let wait = reboots::wait(state, lagging, clock).and_then(|wait| match wait {
         RebootWait::Server(node) if state.is_alive(node) && lagging.contains(&node) => {

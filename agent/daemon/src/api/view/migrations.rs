@@ -3,7 +3,7 @@
 use blixard_core::schedule::maintenance::migrations::{blocked_reason, live_mode, target_blocked_reason};
 use blixard_core::state::State;
 use blixard_model::manifest::LiveMode;
-use blixard_model::migration::{BlockedReason, Outcome, Phase};
+use blixard_model::migration::{AttemptPhase, BlockedReason, MigrationOutcome};
 use blixard_model::replication::CopyState;
 use blixard_model::types::{Availability, InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
@@ -28,8 +28,12 @@ pub fn reason_text(reason: &BlockedReason) -> String {
 /// Adds an instance's current and last migration to its view.
 pub(super) fn show(state: &State, relays: &Relays, id: &InstanceId, shown: &mut proto::Instance) {
     shown.last_migration = state.last_migration(id).map(|outcome| match outcome {
-        &Outcome::Completed { pause_ms, total_ms } => proto::LastMigration { pause_ms, total_ms, error: String::new() },
-        Outcome::Failed { failure, .. } => proto::LastMigration { error: failure.to_string(), ..<_>::default() },
+        &MigrationOutcome::Completed { pause_ms, total_ms } => {
+            proto::LastMigration { pause_ms, total_ms, error: String::new() }
+        }
+        MigrationOutcome::Failed { failure, .. } => {
+            proto::LastMigration { error: failure.to_string(), ..<_>::default() }
+        }
     });
 
     let current = state.migration(id);
@@ -39,20 +43,24 @@ pub(super) fn show(state: &State, relays: &Relays, id: &InstanceId, shown: &mut 
         (None, None) => return,
     };
     let progress = match current {
-        Some(migration) if migration.phase == Phase::Copying => memory_progress(state, relays, id, migration.from),
+        Some(migration) if migration.phase == AttemptPhase::Copying => {
+            memory_progress(state, relays, id, migration.from)
+        }
         _ => None,
     };
     let (phase, what) = match current.map(|migration| migration.phase) {
         None => (MigrationPhase::Waiting, why_not_begun(state, id, to)),
-        Some(Phase::Checking | Phase::Preparing) => (MigrationPhase::Preparing, "starting its runner there"),
+        Some(AttemptPhase::Checking | AttemptPhase::Preparing) => {
+            (MigrationPhase::Preparing, "starting its runner there")
+        }
         // The source reports no progress while it waits for its lock on the volumes, and while it syncs them.
-        Some(Phase::Copying) if progress.is_none() && state.standby(id).is_some() => (
+        Some(AttemptPhase::Copying) if progress.is_none() && state.standby(id).is_some() => (
             MigrationPhase::Copying,
             "its memory is copied once its volumes are synced and no job uses them; see `blixard volume jobs`",
         ),
-        Some(Phase::Copying) => (MigrationPhase::Copying, "copying its memory"),
-        Some(Phase::Activating) => (MigrationPhase::Resuming, "resuming it there"),
-        Some(Phase::Aborting) => (MigrationPhase::Aborting, "failed, and waiting for its host to confirm that"),
+        Some(AttemptPhase::Copying) => (MigrationPhase::Copying, "copying its memory"),
+        Some(AttemptPhase::Activating) => (MigrationPhase::Resuming, "resuming it there"),
+        Some(AttemptPhase::Aborting) => (MigrationPhase::Aborting, "failed, and waiting for its host to confirm that"),
     };
 
     let host = state.name_of(to);
@@ -84,9 +92,9 @@ fn why_not_begun(state: &State, id: &InstanceId, to: NodeId) -> &'static str {
 pub(super) fn problem(state: &State, id: &InstanceId, now: Timestamp) -> Option<Problem> {
     let migration = state.migration(id).filter(|one| now.0.saturating_sub(one.phase_since.0) >= STUCK_AFTER_MS)?;
     let node = match migration.phase {
-        Phase::Activating => migration.to,
-        Phase::Aborting => migration.from,
-        Phase::Checking | Phase::Preparing | Phase::Copying => return None,
+        AttemptPhase::Activating => migration.to,
+        AttemptPhase::Aborting => migration.from,
+        AttemptPhase::Checking | AttemptPhase::Preparing | AttemptPhase::Copying => return None,
     };
     let host = state.name_of(node);
     let message = format!("{id} may be paused: {host} has not confirmed that it has resumed it after a migration");
@@ -149,7 +157,7 @@ pub(super) fn explained(state: &State, id: &InstanceId) -> String {
 
 #[cfg(test)]
 mod tests {
-    use blixard_model::command::{Command, Entry, InstancePhase, VmReport};
+    use blixard_model::command::{Command, InstancePhase, LogEntry, VmReport};
     use blixard_testkit::samples::{TERM, migration_samples};
 
     use super::*;
@@ -183,10 +191,10 @@ mod tests {
                 state.apply(*index, TERM, entry);
                 problem(&state, &id, later).is_some()
             });
-            let (mut index, Entry { at, .. }) = stuck.unwrap();
+            let (mut index, LogEntry { at, .. }) = stuck.unwrap();
             let mut apply = |state: &mut State, command| {
                 index += 1;
-                state.apply(index, TERM, &Entry { at, decided_in: None, request: None, command });
+                state.apply(index, TERM, &LogEntry { at, decided_in: None, request: None, command });
             };
             let placement = state.running_placement(&id).unwrap().clone();
             let node = placement.node;

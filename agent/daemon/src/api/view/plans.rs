@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_cluster::server::RaftStatus;
-use blixard_core::predict::forecast::{Departure, Drain, DrainKind, DrainOutcome, Forecast, drain_plan};
+use blixard_core::predict::forecast::{Drain, DrainKind, DrainOutcome, Forecast, PlannedDeparture, drain_plan};
 use blixard_core::state::State;
 use blixard_model::command::Command;
 use blixard_model::health::Health;
@@ -163,7 +163,7 @@ struct Planner<'a> {
     state: &'a State,
     plan: OperationPlan,
     /// The departures that have no step yet.
-    departures: Vec<Departure>,
+    departures: Vec<PlannedDeparture>,
     /// The VMs with a note on why they do not migrate live.
     noted: BTreeSet<VmName>,
     /// The VMs whose downtime the operation needs to have accepted.
@@ -324,7 +324,7 @@ impl Planner<'_> {
             self.plan.steps.push(step);
             self.plan.destructive |= departure.preempted_by.is_some();
 
-            let Departure { instance: id, outcome, .. } = &departure;
+            let PlannedDeparture { instance: id, outcome, .. } = &departure;
             if let Some(to) = outcome.target() {
                 self.unknowns.add_start(self.state, id, to);
                 moved.push((id.clone(), to));
@@ -343,8 +343,8 @@ impl Planner<'_> {
     }
 
     /// Returns the step of a departing instance, or `None` if it cannot leave.
-    fn departure_step(&mut self, departure: &Departure, until: &str) -> Option<PlanStep> {
-        let Departure { instance: id, from, outcome, .. } = departure;
+    fn departure_step(&mut self, departure: &PlannedDeparture, until: &str) -> Option<PlanStep> {
+        let PlannedDeparture { instance: id, from, outcome, .. } = departure;
         let until = match unmet_needs(self.state, id, *from) {
             Some(needs) => format!("{until} and provides {needs} again"),
             None => until.to_owned(),
@@ -367,7 +367,7 @@ impl Planner<'_> {
     }
 
     /// Returns what happens to a departing instance, or `None` if it cannot leave.
-    fn describe(&mut self, departure: &Departure, until: &str) -> Option<String> {
+    fn describe(&mut self, departure: &PlannedDeparture, until: &str) -> Option<String> {
         let state = self.state;
         let id = &departure.instance;
         let target = departure.outcome.target().map_or_default(|node| state.name_of(node));

@@ -120,9 +120,9 @@ fn failed(address: Ipv4Addr, reason: String) -> AwaitedRoute {
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    use blixard_model::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo};
+    use blixard_model::command::{Command, LogEntry, ManifestOrigin, NewNode, NodeInfo};
     use blixard_model::service::ServiceReport;
-    use blixard_model::service::floating::Decision;
+    use blixard_model::service::floating::FloatingDecision;
     use blixard_model::types::{Availability, ClusterId, Hash, Level, NodeRole, Resources, Term, Timestamp};
     use serde_json::json;
 
@@ -135,7 +135,7 @@ mod tests {
     fn apply(state: &mut State, command: Command) {
         static INDEX: AtomicU64 = AtomicU64::new(1);
         let index = INDEX.fetch_add(1, Ordering::Relaxed);
-        let entry = Entry {
+        let entry = LogEntry {
             at: Timestamp(index),
             decided_in: command.is_decision().then_some(Term(1)),
             request: None,
@@ -226,7 +226,10 @@ mod tests {
 
         apply(
             &mut state,
-            Command::DecideFloating { address: ADDRESS, decision: Decision::Assign(NodeId(2), Failover::Manual) },
+            Command::DecideFloating {
+                address: ADDRESS,
+                decision: FloatingDecision::Assign(NodeId(2), Failover::Manual),
+            },
         );
         let current = state.holders()[&ADDRESS].attempt.0;
         let report = |attempt, is_routed, error: &str| {

@@ -1,6 +1,6 @@
 //! Views of rollouts, and the problems of those that need an operator.
 
-use blixard_core::schedule::{Capacity, Clock, RolloutWait, UnfitReason, rollout_wait};
+use blixard_core::schedule::{Capacity, LeaderClock, RolloutWait, UnfitReason, rollout_wait};
 use blixard_core::state::{Instance, ReplicaPhase, Rollout, RolloutPhase, State};
 use blixard_model::command::RunnerPresence;
 use blixard_model::health::Health;
@@ -14,7 +14,7 @@ use super::maintenance::shortfall_text;
 use super::{count, held_updates};
 
 /// Returns the unfinished rollouts, and a problem for each that has failed or cannot continue.
-pub fn rollouts(state: &State, clock: Clock) -> (Vec<proto::Rollout>, Vec<Problem>) {
+pub fn rollouts(state: &State, clock: LeaderClock) -> (Vec<proto::Rollout>, Vec<Problem>) {
     let capacity = Capacity::new(state);
     let mut shown = Vec::new();
     let mut problems = Vec::new();

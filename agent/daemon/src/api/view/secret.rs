@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::state::{Cluster, Node, State};
+use blixard_core::state::{ClusterRecord, Node, State};
 use blixard_model::types::{SecretId, SecretIds};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 
 /// Returns a problem for each action that an operator must take for the cluster secret.
 pub fn problems(state: &State) -> Vec<Problem> {
-    let Some(secret) = state.cluster().and_then(Cluster::secret) else { return Vec::new() };
+    let Some(secret) = state.cluster().and_then(ClusterRecord::secret) else { return Vec::new() };
     let mut problems = Vec::new();
 
     if let Some(names) = host_names(state, |_, secrets| !secrets.contains(secret)) {
@@ -86,7 +86,7 @@ fn set_next_secret_hint(hosts: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use blixard_model::command::{Command, Entry, NewNode, NodeInfo};
+    use blixard_model::command::{Command, LogEntry, NewNode, NodeInfo};
     use blixard_model::types::{
         Address, ClusterId, Hash, Level, NodeId, NodeName, NodeRole, Resources, Term, Timestamp,
     };
@@ -102,7 +102,7 @@ mod tests {
         let mut state = State::default();
         let term = Term(1);
         let mut apply = |decided_in, command| {
-            state.apply(1, term, &Entry { at: Timestamp(1), decided_in, request: None, command });
+            state.apply(1, term, &LogEntry { at: Timestamp(1), decided_in, request: None, command });
         };
         for (id, (name, (current, next))) in (1..).zip(["alpha", "beta", "gamma"].into_iter().zip(nodes)) {
             let address: Address = format!("{name}:1").parse().unwrap();

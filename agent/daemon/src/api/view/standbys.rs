@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use blixard_cluster::server;
-use blixard_core::schedule::{Budget, Capacity, Shortfall, UnfitReason};
+use blixard_core::schedule::{Capacity, DisruptionBudgets, Shortfall, UnfitReason};
 use blixard_core::state::{Instance, State};
-use blixard_model::replication::{CopyState, Handover, Standby};
+use blixard_model::replication::{CopyState, Standby, VolumeHandover};
 use blixard_model::types::{InstanceId, NodeId, NodeName};
 use blixard_proto::api::{self as proto, RelayStatus};
 use blixard_proto::state::{StandbyPurpose, SyncState};
@@ -62,7 +62,7 @@ impl<'a> Copies<'a> {
     }
 
     fn standby(&self, standby: &Standby) -> proto::Standby {
-        let is_in_sync = standby.copy.is_current() && standby.handover != Some(Handover::OlderCopy);
+        let is_in_sync = standby.copy.is_current() && standby.handover != Some(VolumeHandover::OlderCopy);
         let relay = self.relay(self.primary);
         let progress = if is_in_sync { None } else { self.progress() };
         let state = match progress {
@@ -119,9 +119,9 @@ impl<'a> Copies<'a> {
     /// Returns what keeps a running instance from stopping for its move, once the copy is ready.
     fn shortfall(&self, standby: &Standby) -> Option<Shortfall> {
         let is_running = self.instance.placement.as_ref().is_some_and(|placement| !placement.stopping);
-        let is_budgeted = matches!(standby.handover, Some(Handover::Move { force: false, .. }));
+        let is_budgeted = matches!(standby.handover, Some(VolumeHandover::Move { force: false, .. }));
         let is_due = is_running && is_budgeted && standby.copy != CopyState::OutOfSync;
-        is_due.then(|| Budget::new(self.state, server::now().into()).check(self.id).err())?
+        is_due.then(|| DisruptionBudgets::new(self.state, server::now().into()).check(self.id).err())?
     }
 
     /// Returns the instance's reason while it waits for a copy or for its installation.
@@ -135,7 +135,7 @@ impl<'a> Copies<'a> {
         let host = state.name_of(standby.node);
         let what = match (standby.handover, standby.copy) {
             // The drain has its own reason.
-            (None | Some(Handover::Drain), _) if is_placed => return None,
+            (None | Some(VolumeHandover::Drain), _) if is_placed => return None,
             (None, CopyState::InSync) if !state.is_alive(primary) && state.is_alive(standby.node) => {
                 return state.is_desired(id).then(|| format!("waiting for {host} to sync and close its copy"));
             }

@@ -1,7 +1,7 @@
 //! Whether the cluster survives the loss of each host.
 
 use blixard_core::membership::Voters;
-use blixard_core::schedule::{Clock, LossEstimate, LossEstimator, Outage};
+use blixard_core::schedule::{LeaderClock, LossEstimate, LossEstimator, Outage};
 use blixard_core::state::State;
 use blixard_model::types::NodeId;
 use blixard_proto::api::{self as proto, Problem};
@@ -50,7 +50,7 @@ fn code(outage: &Outage) -> &'static str {
 }
 
 /// Returns the survival of a cluster with these voting servers. It examines all instances at once.
-pub fn check(state: &State, voters: &Voters, clock: Clock, mut unknowns: Unknowns) -> proto::Survival {
+pub fn check(state: &State, voters: &Voters, clock: LeaderClock, mut unknowns: Unknowns) -> proto::Survival {
     let mut estimator = LossEstimator::new(state, clock);
     let mut losses = Vec::new();
     for node in state.alive_nodes() {

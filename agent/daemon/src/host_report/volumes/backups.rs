@@ -6,7 +6,7 @@ use std::path::Path;
 use blixard_host::backup::error::REPAIR_HINT;
 use blixard_host::backup::targets::restic::removal_hint;
 use blixard_host::shell::word;
-use blixard_host::volumes::backup_history::{BackupHistory, Failure, TargetKind};
+use blixard_host::volumes::backup_history::{BackupFailure, BackupHistory, TargetKind};
 use blixard_proto::api::{Problem, VolumeJob};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{JobState, VolumeOperation};
@@ -58,10 +58,10 @@ fn of_instance(context: &Context, instance: &str, jobs: &[&VolumeJob], targets: 
 
 /// Reports the last prune if it has failed. That is stored, because the next one may be a week after a reboot.
 fn failed_prune(context: &Context, jobs: &[&VolumeJob]) -> Option<Problem> {
-    let Failure { message, hint } = match last_outcome(jobs, &[VolumeOperation::Prune]) {
+    let BackupFailure { message, hint } = match last_outcome(jobs, &[VolumeOperation::Prune]) {
         Some(job) => {
             let hint = Some(job.hint.clone()).filter(|hint| !hint.is_empty());
-            let failure = has_failed(job).then(|| Failure { message: job.message.clone(), hint });
+            let failure = has_failed(job).then(|| BackupFailure { message: job.message.clone(), hint });
             // The next report tries again.
             _ = context.volumes.record_prune_failure(failure.as_ref());
             failure?
@@ -214,7 +214,7 @@ impl Target<'_> {
     }
 
     fn failed_retention(&self) -> Option<Problem> {
-        let Failure { message, hint } = self.history.retention_failures.get(&self.kind)?;
+        let BackupFailure { message, hint } = self.history.retention_failures.get(&self.kind)?;
         let message = format!("the old backups of {} were not removed: {message}", self.instance);
         let hint = hint.clone().unwrap_or_else(|| format!("run {} to try again", self.backup_command()));
         Some(self.problem(ProblemCode::BackupRetentionFailed, message, hint))

@@ -23,18 +23,16 @@ pub fn statuses(run_dir: &RunDir) -> Vec<RelayStatus> {
     for id in migrations.keys() {
         statuses.entry(id.clone()).or_default();
     }
-    let memory = |migration::Progress { remaining_bytes, total_bytes, sent_bytes, throttle_percent }| MemoryProgress {
-        remaining_bytes,
-        total_bytes,
-        sent_bytes,
-        throttle_percent,
+    let memory = |migration::MigrationProgress { remaining_bytes, total_bytes, sent_bytes, throttle_percent }| {
+        MemoryProgress { remaining_bytes, total_bytes, sent_bytes, throttle_percent }
     };
     let statuses = statuses.into_iter().map(|(id, status)| RelayStatus {
         instance: id.to_string(),
         memory: migrations.get(&id).and_then(|migration| migration.progress).map(memory),
-        progress: status
-            .progress
-            .map(|relay::Progress { remaining_bytes, total_bytes }| CopyProgress { remaining_bytes, total_bytes }),
+        progress: status.progress.map(|relay::ReplicationProgress { remaining_bytes, total_bytes }| CopyProgress {
+            remaining_bytes,
+            total_bytes,
+        }),
         sent_bytes: status.sent_bytes,
         writes_wait: status.writes_wait,
         error: status.error.unwrap_or_default().chars().take(MAX_ERROR_CHARS).collect(),

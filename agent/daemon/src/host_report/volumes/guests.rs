@@ -26,7 +26,7 @@ const MAX_FAILED_POLLS: u32 = 3;
 
 /// The observers of the running instances.
 #[derive(Default)]
-pub struct Guests(BTreeMap<InstanceId, Observer>);
+pub struct GuestObservers(BTreeMap<InstanceId, Observer>);
 
 struct Observer {
     runner: StorePath,
@@ -35,7 +35,7 @@ struct Observer {
     _task: JoinSet<()>,
 }
 
-impl Guests {
+impl GuestObservers {
     /// Observes exactly these instances, each with its runner, and returns what is known of them.
     pub fn update(
         &mut self,

@@ -36,8 +36,8 @@ pub async fn receiver(
     (url, requests)
 }
 
-fn at(url: String) -> Endpoint {
-    Endpoint { url: UrlSource::Given(url), token_file: None }
+fn at(url: String) -> HttpEndpoint {
+    HttpEndpoint { url: UrlSource::Given(url), token_file: None }
 }
 
 #[tokio::test]
@@ -47,16 +47,16 @@ async fn hostile_text_arrives_unchanged_with_secrets_from_files_as_editors_save_
     std::fs::write(dir.path().join("url"), format!("\u{feff}{url}/\r\n\r\n")).unwrap();
     std::fs::write(dir.path().join("token"), "se\"cr\\et\n").unwrap();
     let endpoint =
-        Endpoint { url: UrlSource::File(dir.path().join("url")), token_file: Some(dir.path().join("token")) };
+        HttpEndpoint { url: UrlSource::File(dir.path().join("url")), token_file: Some(dir.path().join("token")) };
     let message = hostile().with_link(Some("https://example.org"));
 
     let webhook = Webhook { endpoint: endpoint.clone(), method: Method::Post, headers: BTreeMap::new(), body: None };
-    send(&Target::Webhook(webhook), &message).await.unwrap();
+    send(&NotificationTarget::Webhook(webhook), &message).await.unwrap();
     let Received { headers, body, .. } = requests.recv().await.unwrap();
     assert_eq!(serde_json::from_str::<serde_json::Value>(&body).unwrap(), message.json());
     assert_eq!([&headers["authorization"], &headers["idempotency-key"]], ["Bearer se\"cr\\et", &message.id]);
 
-    send(&Target::Ntfy(endpoint), &message).await.unwrap();
+    send(&NotificationTarget::Ntfy(endpoint), &message).await.unwrap();
     let Received { headers, body, .. } = requests.recv().await.unwrap();
     let (start, end) = body.rsplit_once('…').unwrap();
     assert!(message.text().starts_with(start) && message.text().ends_with(end), "{body}");
@@ -73,7 +73,7 @@ async fn a_failure_names_its_cause_and_no_secret() {
     assert!(ping(&at(format!("{url}/301"))).await.unwrap_err().to_string().contains("redirects are not followed"));
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("url");
-    let endpoint = Endpoint { url: UrlSource::File(file.clone()), token_file: None };
+    let endpoint = HttpEndpoint { url: UrlSource::File(file.clone()), token_file: None };
     assert!(check_files(&endpoint).await.unwrap_err().contains("No such file"));
     let long = "secret".repeat(1000);
     for (content, cause) in
@@ -88,8 +88,9 @@ async fn a_failure_names_its_cause_and_no_secret() {
 #[tokio::test]
 async fn a_command_reads_an_email_and_its_failure_is_quoted() {
     let dir = tempfile::tempdir().unwrap();
-    let shell =
-        |script: &str| Target::Command(["sh", "-c", script, dir.path().to_str().unwrap()].map(str::to_owned).into());
+    let shell = |script: &str| {
+        NotificationTarget::Command(["sh", "-c", script, dir.path().to_str().unwrap()].map(str::to_owned).into())
+    };
     let message = hostile();
     send(&shell("cat >$0/mail; printf %s \"$BLIXARD_JSON\" >$0/json; head -c 1000000 /dev/zero"), &message)
         .await
@@ -97,8 +98,8 @@ async fn a_command_reads_an_email_and_its_failure_is_quoted() {
     let written = ["mail", "json"].map(|name| std::fs::read_to_string(dir.path().join(name)).unwrap());
     assert_eq!(written, [message.email(), message.json().to_string()]);
     let error = send(&shell("echo 'no route' >&2; exit 75"), &message).await.unwrap_err();
-    assert_eq!(error, Failure::Target("the command failed with exit status: 75: no route".to_owned()));
-    assert!(matches!(send(&shell("exit 65"), &message).await, Err(Failure::Refused(_))));
+    assert_eq!(error, DeliveryFailure::Target("the command failed with exit status: 75: no route".to_owned()));
+    assert!(matches!(send(&shell("exit 65"), &message).await, Err(DeliveryFailure::Refused(_))));
 }
 
 #[tokio::test]
@@ -111,7 +112,7 @@ async fn a_long_response_is_quoted_without_the_secrets_that_it_repeats() {
     std::fs::write(&token, "first-secret").unwrap();
     let headers = json!({ "X-Key": "second", "content-type": "text/json" });
     let webhook = json!({ "url": format!("{url}/third"), "token_file": token.path(), "headers": headers });
-    let target = Target::Webhook(serde_json::from_value(webhook).unwrap());
+    let target = NotificationTarget::Webhook(serde_json::from_value(webhook).unwrap());
     let error = send(&target, &hostile()).await.unwrap_err().to_string();
     assert!(error.starts_with(r#"HTTP status 400: POST *** "Bearer ***" "***" xxx"#) && error.len() < 330, "{error}");
     let request = requests.recv().await.unwrap();

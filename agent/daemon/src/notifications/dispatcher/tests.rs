@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::*;
 use crate::notifications::delivery::tests::{Received, receiver};
 use crate::notifications::message::tests::origin;
-use crate::notifications::message::{AlertStatus, Item};
+use crate::notifications::message::{AlertStatus, MessageItem};
 
 /// What became of two messages, about `first-0` and `second-0`.
 struct Run {
@@ -30,7 +30,7 @@ async fn deliver(status_of: impl Fn(usize, &str) -> u16 + Copy + Send + Sync + '
     let notifier = Notifier::new(&toml::from_str(&config).unwrap());
     for instance in ["first-0", "second-0"] {
         let problem = Problem::new(ProblemCode::InstanceDown, Subject::Instance(instance), "it is down", "");
-        let message = Message::new(AlertStatus::Firing, &origin(), 0, Item::of(&problem));
+        let message = NotificationMessage::new(AlertStatus::Firing, &origin(), 0, MessageItem::of(&problem));
         notifier.cluster.update(|ledger| ledger.enqueue(message, &notifier.target_names())).await;
     }
     let mut dispatcher = Dispatcher::default();

@@ -3,7 +3,7 @@ use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode as Code, Subject};
 
 use super::*;
-use crate::config::notifications::Target;
+use crate::config::notifications::NotificationTarget;
 use crate::notifications::alerts::Situation;
 use crate::notifications::crashes::Exits;
 use crate::notifications::crashes::tests::restarted;
@@ -23,8 +23,8 @@ struct Leader {
 }
 
 fn tracker() -> Tracker {
-    let targets = [("mail".to_owned(), Target::Command(Vec::new()))].into();
-    Tracker::new(&Notifications { targets, ..Notifications::default() })
+    let targets = [("mail".to_owned(), NotificationTarget::Command(Vec::new()))].into();
+    Tracker::new(&NotificationSettings { targets, ..NotificationSettings::default() })
 }
 
 impl Leader {
@@ -70,7 +70,7 @@ impl Leader {
     }
 
     /// Lets `seconds` pass with these problems, and returns the messages of that time.
-    fn messages(&mut self, seconds: u64, problems: &[(Code, Subject<'_>)]) -> Vec<Message> {
+    fn messages(&mut self, seconds: u64, problems: &[(Code, Subject<'_>)]) -> Vec<NotificationMessage> {
         self.status.problem_details =
             problems.iter().map(|(code, subject)| Problem::new(*code, *subject, "text", "hint")).collect();
         self.status.problem_details.extend(self.reported.clone());
@@ -92,14 +92,14 @@ impl Leader {
     }
 
     fn titles(&mut self, seconds: u64, problems: &[(Code, Subject<'_>)]) -> String {
-        let titles: Vec<_> = self.messages(seconds, problems).iter().map(Message::title).collect();
+        let titles: Vec<_> = self.messages(seconds, problems).iter().map(NotificationMessage::title).collect();
         titles.join(", ").replace("[Blixard] ", "")
     }
 
     fn fail_over(&mut self) {
         let moved = |instance: &mut proto::Instance| {
             instance.node = "alpha".to_owned();
-            Failover { instance: instance.name.clone(), from: "beta".to_owned(), to: "alpha".to_owned() }
+            FailoverNotice { instance: instance.name.clone(), from: "beta".to_owned(), to: "alpha".to_owned() }
         };
         self.tracker.add_failovers(self.status.instances.iter_mut().map(moved).collect(), self.now);
     }
@@ -254,7 +254,7 @@ fn a_vm_that_waits_for_its_drained_host_is_a_transition() {
 fn the_restarts_on_a_reported_host_are_part_of_its_resolution() {
     let mut leader = Leader::new();
     assert_eq!(leader.titles(200, &[LOST]), "host-unreachable beta");
-    let restart = Failover { instance: "db-0".to_owned(), from: "beta".to_owned(), to: "beta".to_owned() };
+    let restart = FailoverNotice { instance: "db-0".to_owned(), from: "beta".to_owned(), to: "beta".to_owned() };
     leader.tracker.add_failovers(vec![restart], leader.now);
     assert_eq!(leader.titles(3600, &[]), "resolved: host-unreachable beta");
 }

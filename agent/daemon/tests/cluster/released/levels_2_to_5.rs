@@ -3,8 +3,8 @@
 use std::ops::RangeInclusive;
 
 use blixard_core::driver::Recovered;
-use blixard_core::state::{RolloutPhase, State, Table};
-use blixard_model::command::{Command, Entry, TaskPhase};
+use blixard_core::state::{RolloutPhase, State, StateTable};
+use blixard_model::command::{Command, LogEntry, TaskPhase};
 use blixard_model::manifest::{Manifest, UpdatePolicy};
 use blixard_model::types::{Exit, Level, NodeId};
 
@@ -37,7 +37,7 @@ fn only_the_log_of_the_killed_server_has_the_last_manifest() {
         let (_, replay) = open_wal(&gamma);
         let applied = stored.checkpoint.position.index;
         let log = Recovered { base: replay.base, entries: replay.entries, applied, ..Recovered::default() };
-        let mut commands = log.unapplied().map(|(_, bytes)| Entry::decode(bytes).unwrap().command);
+        let mut commands = log.unapplied().map(|(_, bytes)| LogEntry::decode(bytes).unwrap().command);
         assert!(commands.any(|command| matches!(command, Command::OfferManifest { .. })), "level {level}");
     }
 }
@@ -89,7 +89,7 @@ fn assert_level_2_features(state: &State) {
 
 /// A finished and a waiting rollout, a stopped VM of the manifest, and a rolling reboot that waits for alpha.
 fn assert_level_3_features(state: &State) {
-    let previous_specs = Rows::of(state).0.into_keys().filter(|(table, _)| *table == Table::Earlier);
+    let previous_specs = Rows::of(state).0.into_keys().filter(|(table, _)| *table == StateTable::Earlier);
     assert_eq!(previous_specs.map(|(_, vm)| vm).collect::<Vec<_>>(), [b"web"]);
     let rollouts: Vec<_> = state.rollouts().map(|(vm, rollout)| (vm.as_str(), rollout.phase)).collect();
     assert_eq!(rollouts, [("app", RolloutPhase::Waiting)]);

@@ -15,13 +15,13 @@ pub(super) const CHANGES: &str = "blixard-bitmap-changes";
 
 /// The ids of the bitmaps that a capture uses.
 #[derive(Clone, Debug)]
-pub struct Tracking {
+pub struct TrackingBitmaps {
     /// The bitmap of the backup that the new one builds on.
     pub base: Option<String>,
     pub next: String,
 }
 
-impl Tracking {
+impl TrackingBitmaps {
     /// Removes the bitmaps that other backups have left on a block node. Returns the name of the base's, if it is there.
     pub(super) fn keep_only_base(&self, monitor: &mut Monitor, node: &str) -> Result<Option<String>, MonitorError> {
         let base = self.base.as_deref().map(name_of);

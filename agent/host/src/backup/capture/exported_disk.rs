@@ -1,13 +1,13 @@
-//! A disk of a [`Snapshot`](super::qemu_snapshot::Snapshot), read over NBD.
+//! A disk of a [`Snapshot`](super::qemu_snapshot::QemuSnapshot), read over NBD.
 
 use std::io;
 
-use crate::hypervisor::nbd::{Allocation, Export};
-use crate::volumes::copy::Disk;
+use crate::hypervisor::nbd::{Allocation, NbdExport};
+use crate::volumes::copy::ReadableDisk;
 
 #[derive(Debug)]
 pub struct ExportedDisk {
-    export: Export,
+    export: NbdExport,
     /// Without it, everything is read.
     allocation: Option<Allocation>,
     /// The end of the data that was found last.
@@ -15,7 +15,7 @@ pub struct ExportedDisk {
 }
 
 impl ExportedDisk {
-    pub fn new(export: Export, allocation: Option<Allocation>) -> Self {
+    pub fn new(export: NbdExport, allocation: Option<Allocation>) -> Self {
         Self { export, allocation, data_end: 0 }
     }
 
@@ -36,7 +36,7 @@ impl ExportedDisk {
     }
 }
 
-impl Disk for ExportedDisk {
+impl ReadableDisk for ExportedDisk {
     fn bytes(&self) -> u64 {
         self.export.bytes
     }

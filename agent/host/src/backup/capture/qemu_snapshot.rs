@@ -1,7 +1,7 @@
 //! Point-in-time snapshots of a running VM's disks.
 //!
 //! Before the guest overwrites a block, QEMU copies it to an overlay file next to the volumes, and exports the overlay
-//! over NBD. A slow or failing reader therefore does not affect the guest. A [`Priority`] says what happens if the
+//! over NBD. A slow or failing reader therefore does not affect the guest. A [`OverlayPriority`] says what happens if the
 //! overlay cannot be written.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,13 +12,13 @@ use std::{fs, io, thread};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::bitmaps::{CHANGES, PIECE_BYTES, Tracking, copy_actions};
+use super::bitmaps::{CHANGES, PIECE_BYTES, TrackingBitmaps, copy_actions};
 use super::exported_disk::ExportedDisk;
 use crate::fence::wait_while_suspended;
 use crate::files::anonymous_file;
 use crate::hypervisor::drives::{self, Drive};
 use crate::hypervisor::holds::{Hold, Holds};
-use crate::hypervisor::nbd::{Allocation, Export, dirty_ranges};
+use crate::hypervisor::nbd::{Allocation, NbdExport, dirty_ranges};
 use crate::hypervisor::qmp::{Monitor, MonitorError, all, connect};
 use crate::run_dir::{RUN_DIR, RunDir};
 
@@ -38,7 +38,7 @@ const JOB_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
-pub enum SnapshotError {
+pub enum QemuSnapshotError {
     #[error(transparent)]
     Monitor(#[from] MonitorError),
     #[error("cannot parse the response from QEMU")]
@@ -62,7 +62,7 @@ pub enum SnapshotError {
 
 /// What continues to work if the overlay cannot be written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Priority {
+pub enum OverlayPriority {
     /// The guest is paused until the snapshot is dropped.
     Snapshot,
     /// All further reads of the snapshot fail.
@@ -78,7 +78,7 @@ struct Job {
 
 /// A snapshot of one VM's disks. Dropping it removes the snapshot from QEMU.
 #[derive(Debug)]
-pub struct Snapshot {
+pub struct QemuSnapshot {
     /// The VM's working directory, with its images.
     directory: PathBuf,
     /// The QMP socket, relative to `directory`.
@@ -89,7 +89,7 @@ pub struct Snapshot {
     is_in_qemu: bool,
 }
 
-impl Snapshot {
+impl QemuSnapshot {
     fn new(directory: &Path, socket: &str) -> Self {
         Self { directory: directory.to_owned(), socket: socket.to_owned(), exports: BTreeMap::new(), is_in_qemu: false }
     }
@@ -98,7 +98,7 @@ impl Snapshot {
     ///
     /// # Errors
     /// QEMU does not respond or refuses.
-    pub fn remove_leftovers(directory: &Path, socket: &str) -> Result<(), SnapshotError> {
+    pub fn remove_leftovers(directory: &Path, socket: &str) -> Result<(), QemuSnapshotError> {
         Self::new(directory, socket).clear()
     }
 
@@ -110,9 +110,9 @@ impl Snapshot {
         directory: &Path,
         socket: &str,
         images: &[String],
-        tracking: Option<&Tracking>,
-        priority: Priority,
-    ) -> Result<Self, SnapshotError> {
+        tracking: Option<&TrackingBitmaps>,
+        priority: OverlayPriority,
+    ) -> Result<Self, QemuSnapshotError> {
         let mut snapshot = Self::new(directory, socket);
         // An earlier backup may have been killed.
         snapshot.clear()?;
@@ -130,10 +130,10 @@ impl Snapshot {
     ///
     /// # Errors
     /// `Read`.
-    pub fn open(&self, image: &str) -> Result<Option<ExportedDisk>, SnapshotError> {
+    pub fn open(&self, image: &str) -> Result<Option<ExportedDisk>, QemuSnapshotError> {
         let Some(name) = self.exports.get(image) else { return Ok(None) };
         let connect = || connect(&self.directory, NBD_SOCKET);
-        let export = connect().and_then(|stream| Export::open(stream, name)).map_err(SnapshotError::Read)?;
+        let export = connect().and_then(|stream| NbdExport::open(stream, name)).map_err(QemuSnapshotError::Read)?;
         Ok(Some(ExportedDisk::new(export, connect().and_then(|stream| Allocation::open(stream, name)).ok())))
     }
 
@@ -154,12 +154,12 @@ impl Snapshot {
     fn begin(
         &self,
         images: &[String],
-        tracking: Option<&Tracking>,
-        priority: Priority,
-    ) -> Result<BTreeMap<String, String>, SnapshotError> {
+        tracking: Option<&TrackingBitmaps>,
+        priority: OverlayPriority,
+    ) -> Result<BTreeMap<String, String>, QemuSnapshotError> {
         let mut monitor = self.monitor()?;
-        if priority == Priority::Guest && version(&mut monitor)? < BREAKS_SNAPSHOTS_SINCE {
-            return Err(SnapshotError::OldQemu);
+        if priority == OverlayPriority::Guest && version(&mut monitor)? < BREAKS_SNAPSHOTS_SINCE {
+            return Err(QemuSnapshotError::OldQemu);
         }
 
         let mut exports = BTreeMap::new();
@@ -170,10 +170,10 @@ impl Snapshot {
         for (number, drive) in attached.into_iter().filter(|drive| images.contains(&drive.image)).enumerate() {
             // The export has the guest's view of a disk, which equals the file only in this format.
             let Drive { image, bytes, file_node: Some(node), format, .. } = drive else {
-                return Err(SnapshotError::NotRaw);
+                return Err(QemuSnapshotError::NotRaw);
             };
             if format != "raw" {
-                return Err(SnapshotError::NotRaw);
+                return Err(QemuSnapshotError::NotRaw);
             }
 
             let name = format!("{NAME_PREFIX}{number}");
@@ -183,7 +183,7 @@ impl Snapshot {
                 "job-id": name, "device": node, "target": name, "sync": "none", "auto-dismiss": false
             });
             let mut options = json!({ "type": "nbd", "id": name, "node-name": name, "name": name });
-            if priority == Priority::Guest {
+            if priority == OverlayPriority::Guest {
                 let filter = format!("{FILTER_PREFIX}{number}");
                 let access = format!("{ACCESS_PREFIX}{number}");
                 backup_job["filter-node-name"] = json!(filter);
@@ -229,10 +229,10 @@ impl Snapshot {
         name: &str,
         node: &str,
         bytes: u64,
-    ) -> Result<(), SnapshotError> {
+    ) -> Result<(), QemuSnapshotError> {
         // The file has no name, so QEMU receives its descriptor.
         let volumes = self.directory.parent().unwrap_or(&self.directory);
-        let overlay = anonymous_file(volumes).map_err(SnapshotError::Overlay)?;
+        let overlay = anonymous_file(volumes).map_err(QemuSnapshotError::Overlay)?;
         let fdset = FIRST_FDSET + number;
         monitor.add_fd(fdset, &overlay)?;
         let file_node = format!("{name}-file");
@@ -246,7 +246,7 @@ impl Snapshot {
         loop {
             let job = jobs(monitor)?.into_iter().find(|job| job.id == name);
             match job {
-                Some(Job { error: Some(error), .. }) => return Err(SnapshotError::Save(error)),
+                Some(Job { error: Some(error), .. }) => return Err(QemuSnapshotError::Save(error)),
                 Some(job) if job.status != "concluded" => wait_for_job(began)?,
                 _ => break,
             }
@@ -259,7 +259,7 @@ impl Snapshot {
     }
 
     /// Removes all of a backup's exports, jobs, block nodes and fd sets from QEMU.
-    fn clear(&self) -> Result<(), SnapshotError> {
+    fn clear(&self) -> Result<(), QemuSnapshotError> {
         // A suspended QEMU does not respond, and would keep the snapshot after it has resumed.
         let instance = self.directory.file_name().and_then(|name| name.to_str()?.parse().ok());
         if let Some(instance) = &instance {
@@ -288,7 +288,7 @@ impl Snapshot {
     }
 }
 
-impl Drop for Snapshot {
+impl Drop for QemuSnapshot {
     fn drop(&mut self) {
         // The VM may have exited. Otherwise the next backup retries the cleanup.
         _ = self.is_in_qemu.then(|| self.clear());
@@ -302,7 +302,7 @@ impl Drop for Snapshot {
 }
 
 /// Cancels a backup's jobs, and dismisses each once it has concluded.
-fn cancel_jobs(monitor: &mut Monitor) -> Result<(), SnapshotError> {
+fn cancel_jobs(monitor: &mut Monitor) -> Result<(), QemuSnapshotError> {
     let began = Instant::now();
     loop {
         let jobs = jobs(monitor)?;
@@ -336,15 +336,15 @@ fn version(monitor: &mut Monitor) -> Result<(u64, u64), MonitorError> {
 }
 
 /// Sleeps until the next poll of a job.
-fn wait_for_job(began: Instant) -> Result<(), SnapshotError> {
+fn wait_for_job(began: Instant) -> Result<(), QemuSnapshotError> {
     if began.elapsed() > JOB_TIMEOUT {
-        return Err(SnapshotError::Timeout);
+        return Err(QemuSnapshotError::Timeout);
     }
     thread::sleep(JOB_POLL_INTERVAL);
     Ok(())
 }
 
-fn jobs(monitor: &mut Monitor) -> Result<Vec<Job>, SnapshotError> {
+fn jobs(monitor: &mut Monitor) -> Result<Vec<Job>, QemuSnapshotError> {
     let jobs: Vec<Job> = serde_json::from_value(monitor.execute("query-jobs", &json!({}))?)?;
     Ok(jobs.into_iter().filter(|job| job.id.starts_with(NAME_PREFIX)).collect())
 }

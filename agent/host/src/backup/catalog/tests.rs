@@ -3,30 +3,30 @@ use proptest::prelude::*;
 use super::*;
 
 /// Returns a backup of volumes written as `IMAGE=ID`. Without a sequence number it has no ids, as in an older release.
-fn backup(name: &str, sequence: u64, volumes: &str) -> Entry {
+fn backup(name: &str, sequence: u64, volumes: &str) -> CatalogEntry {
     let pairs = || volumes.split(' ').map(|volume| volume.split_once('=').unwrap());
     let images: BTreeMap<_, _> = pairs().map(|(image, _)| (image, 1)).collect();
     let ids: BTreeMap<_, _> = if sequence > 0 { pairs().collect() } else { BTreeMap::new() };
     let json =
         serde_json::json!({ "instance": "db-0", "node": "alpha", "images": images, "sequence": sequence, "ids": ids });
-    Entry::new(name.to_owned(), BackupMetadata::parse(json.to_string().as_bytes()).unwrap())
+    CatalogEntry::new(name.to_owned(), BackupMetadata::parse(json.to_string().as_bytes()).unwrap())
 }
 
-fn unreadable(name: &str, sequence: u64) -> Entry {
-    Entry { name: name.to_owned(), sequence, metadata: Err("unreadable".to_owned()) }
+fn unreadable(name: &str, sequence: u64) -> CatalogEntry {
+    CatalogEntry { name: name.to_owned(), sequence, metadata: Err("unreadable".to_owned()) }
 }
 
-fn catalog(entries: &[Entry]) -> Catalog {
+fn catalog(entries: &[CatalogEntry]) -> Catalog {
     Catalog::new("/backups".to_owned(), "backup of db-0".to_owned(), entries.to_vec())
 }
 
-fn latest(entries: &[Entry], replaced: &[&str]) -> Result<String, ChoiceError> {
+fn latest(entries: &[CatalogEntry], replaced: &[&str]) -> Result<String, ChoiceError> {
     let replaced = replaced.iter().map(|id| VolumeId((*id).to_owned())).collect();
     catalog(entries).choose(None, &replaced, None).map(|backup| backup.name.to_owned())
 }
 
 /// Returns what retention removes after the last entry. The backups in `rotten` fail verification.
-fn surplus(entries: &[Entry], keep: usize, damaged: &[&str], rotten: &[&str]) -> Vec<String> {
+fn surplus(entries: &[CatalogEntry], keep: usize, damaged: &[&str], rotten: &[&str]) -> Vec<String> {
     let damaged = damaged.iter().map(|name| (*name).to_owned()).collect();
     let made = entries.last().unwrap().readable().unwrap();
     catalog(entries).surplus(made, keep, &damaged, |backup, _| !rotten.contains(&backup.name))
@@ -145,7 +145,7 @@ proptest! {
         let mut json = serde_json::to_string(&backup("a", 1, "data=A").metadata.unwrap()).unwrap();
         json.replace_range(at..at + 3, &text);
         if let Ok(metadata) = BackupMetadata::parse(json.as_bytes()) {
-            prop_assert_eq!(latest(&[Entry::new("a".to_owned(), metadata)], &[]).unwrap(), "a");
+            prop_assert_eq!(latest(&[CatalogEntry::new("a".to_owned(), metadata)], &[]).unwrap(), "a");
         }
     }
 }

@@ -22,21 +22,21 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use blixard_model::types::InstanceId;
 use blixard_sys::{durable, ignore_missing};
-use incremental::{Base, Plan};
+use incremental::{Base, IncrementalPlan};
 use pieces::{PiecedImage, Reader};
 use rustix::fs::{SeekFrom, seek};
 use stored_image::StoredImage;
 
-use super::{Reuse, Store};
+use super::{BackupStore, Reuse};
 use crate::backup::capture::Capture;
-use crate::backup::capture::bitmaps::{PIECE_BYTES, Tracking};
-use crate::backup::catalog::{Backup, BackupMetadata, Catalog, Entry, is_timestamp};
+use crate::backup::capture::bitmaps::{PIECE_BYTES, TrackingBitmaps};
+use crate::backup::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry, is_timestamp};
 use crate::backup::error::OperationError;
 use crate::files::space::{HOST_RESERVE_BYTES, Space, ensure_free};
 use crate::files::{anonymous_file, names_in};
 use crate::volumes::checksum::{CHUNK_BYTES, Checksum};
-use crate::volumes::copy::{Disk, FileDisk, ImageFile, copy, reflink, supports_reflinks, verify_copy};
-use crate::volumes::progress::{Progress, Step};
+use crate::volumes::copy::{FileDisk, ImageFile, ReadableDisk, copy, reflink, supports_reflinks, verify_copy};
+use crate::volumes::progress::{VolumeProgress, VolumeStep};
 use crate::volumes::{VolumeDir, random_hex};
 
 const METADATA_FILE: &str = "backup.json";
@@ -67,7 +67,7 @@ pub struct DirectoryStore {
     /// Whether new backups should be incremental. Either kind is always readable.
     is_incremental: bool,
     /// Present if the next backup consists of pieces.
-    plan: Option<Plan>,
+    plan: Option<IncrementalPlan>,
     reader: Mutex<Reader>,
     /// Shared locks on the metadata of the backups that a restore or a test copy reads. No host removes those.
     restoring: Mutex<Vec<File>>,
@@ -144,14 +144,14 @@ impl DirectoryStore {
     }
 
     /// Reads the metadata of the backup `name`. Returns `None` if its directory is empty or has disappeared.
-    fn entry(&self, name: String) -> Option<Entry> {
+    fn entry(&self, name: String) -> Option<CatalogEntry> {
         let path = self.path(&name);
         let files: Vec<_> = match fs::read_dir(&path) {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 return None;
             }
             Err(error) => {
-                return Some(Entry { name, sequence: 0, metadata: Err(format!("it cannot be read: {error}")) });
+                return Some(CatalogEntry { name, sequence: 0, metadata: Err(format!("it cannot be read: {error}")) });
             }
             Ok(files) => files.flatten().map(|file| file.file_name().to_string_lossy().into_owned()).collect(),
         };
@@ -163,11 +163,13 @@ impl DirectoryStore {
         };
         let bytes = read(METADATA_FILE).or_else(|| read(copy?.0));
         match BackupMetadata::parse(&bytes.unwrap_or_default()) {
-            Ok(metadata) => Some(Entry::new(name, metadata)),
+            Ok(metadata) => Some(CatalogEntry::new(name, metadata)),
             Err(_) if files.is_empty() => None,
-            Err(reason) => {
-                Some(Entry { name, sequence: copy.map_or(0, |(_, (sequence, _))| sequence), metadata: Err(reason) })
-            }
+            Err(reason) => Some(CatalogEntry {
+                name,
+                sequence: copy.map_or(0, |(_, (sequence, _))| sequence),
+                metadata: Err(reason),
+            }),
         }
     }
 
@@ -215,7 +217,7 @@ impl DirectoryStore {
         &self,
         metadata: &mut BackupMetadata,
         capture: &mut Capture<'_>,
-        progress: &Progress,
+        progress: &VolumeProgress,
     ) -> Result<(), OperationError> {
         let written = OperationError::writing(self.path(UNFINISHED));
         let mut copies = Vec::new();
@@ -235,7 +237,7 @@ impl DirectoryStore {
         // The verification reads only the copies, so the guest is released first.
         capture.finish()?;
 
-        progress.begin(Step::Verifying, metadata.total_bytes());
+        progress.begin(VolumeStep::Verifying, metadata.total_bytes());
         for (image, target) in copies {
             match metadata.checksums.get(image) {
                 Some(checksum) => verify_copy(&target, checksum, progress).map_err(OperationError::copying(image))?,
@@ -251,12 +253,12 @@ impl DirectoryStore {
         &self,
         mut metadata: BackupMetadata,
         capture: &mut Capture<'_>,
-        progress: &Progress,
+        progress: &VolumeProgress,
     ) -> Result<BackupMetadata, OperationError> {
         let path = self.path(UNFINISHED);
         let written = OperationError::writing(&path);
         fs::DirBuilder::new().mode(0o700).create(&path).map_err(&written)?;
-        progress.begin(Step::Copying, metadata.total_bytes());
+        progress.begin(VolumeStep::Copying, metadata.total_bytes());
         match &self.plan {
             Some(plan) => plan.write(&path, &mut metadata, capture, &mut self.reader(), progress)?,
             None => self.copy_images(&mut metadata, capture, progress)?,
@@ -280,7 +282,7 @@ impl Drop for DirectoryStore {
     }
 }
 
-impl Store for DirectoryStore {
+impl BackupStore for DirectoryStore {
     fn local_path(&self) -> Option<&Path> {
         Some(&self.root)
     }
@@ -296,7 +298,7 @@ impl Store for DirectoryStore {
         self.path(name).display().to_string()
     }
 
-    fn catalog(&self, _: &Progress) -> Result<Catalog, OperationError> {
+    fn catalog(&self, _: &VolumeProgress) -> Result<Catalog, OperationError> {
         let (what, is_name): (_, fn(&str) -> bool) = match self.contents {
             Contents::Backups if !self.root.is_dir() => return Err(OperationError::NoDirectory(self.root.clone())),
             Contents::Backups => ("backup", is_timestamp),
@@ -307,7 +309,7 @@ impl Store for DirectoryStore {
         Ok(Catalog::new(self.location(), format!("{what} of {}", self.instance), entries.collect()))
     }
 
-    fn open_for_writing(&mut self, progress: &Progress) -> Result<Catalog, OperationError> {
+    fn open_for_writing(&mut self, progress: &VolumeProgress) -> Result<Catalog, OperationError> {
         // The target itself is never created, because its absence may mean an unmounted disk.
         if self.contents == Contents::Backups && !self.root.is_dir() {
             return Err(OperationError::NoDirectory(self.root.clone()));
@@ -356,14 +358,14 @@ impl Store for DirectoryStore {
             Some(incremental) if reuse == Reuse::IfUnchanged => Some(incremental.bitmap.clone()),
             _ => None,
         };
-        self.plan = Some(Plan {
+        self.plan = Some(IncrementalPlan {
             base: base.map(|base| Base { path: self.path(base.name), metadata: base.metadata.clone() }),
-            tracking: Tracking { base: base_bitmap, next: random_hex(16) },
+            tracking: TrackingBitmaps { base: base_bitmap, next: random_hex(16) },
         });
         warning
     }
 
-    fn tracking(&self) -> Option<&Tracking> {
+    fn tracking(&self) -> Option<&TrackingBitmaps> {
         self.plan.as_ref().map(|plan| &plan.tracking)
     }
 
@@ -385,7 +387,7 @@ impl Store for DirectoryStore {
         name: &str,
         metadata: BackupMetadata,
         capture: &mut Capture<'_>,
-        progress: &Progress,
+        progress: &VolumeProgress,
     ) -> Result<BackupMetadata, OperationError> {
         let publish = |metadata| {
             let renamed = fs::rename(self.path(UNFINISHED), self.path(name))
@@ -407,7 +409,12 @@ impl Store for DirectoryStore {
         backup.metadata.incremental.is_some() && directories.any(|path| self.reader().has_known_damage(&path))
     }
 
-    fn repair(&self, damaged: Backup<'_>, source: Backup<'_>, progress: &Progress) -> Result<bool, OperationError> {
+    fn repair(
+        &self,
+        damaged: Backup<'_>,
+        source: Backup<'_>,
+        progress: &VolumeProgress,
+    ) -> Result<bool, OperationError> {
         if damaged.metadata.incremental.is_none() || source.metadata.incremental.is_none() {
             return Ok(false);
         }
@@ -466,7 +473,7 @@ impl Store for DirectoryStore {
         backup: Backup<'_>,
         image: &str,
         target: Option<&File>,
-        progress: &Progress,
+        progress: &VolumeProgress,
     ) -> Result<Option<Checksum>, OperationError> {
         if target.is_some() && self.contents == Contents::Backups {
             self.protect(backup.name);
@@ -480,7 +487,11 @@ impl Store for DirectoryStore {
         }
     }
 
-    fn open_in_place(&self, backup: Backup<'_>, image: &str) -> Result<Option<Box<dyn Disk + Send>>, OperationError> {
+    fn open_in_place(
+        &self,
+        backup: Backup<'_>,
+        image: &str,
+    ) -> Result<Option<Box<dyn ReadableDisk + Send>>, OperationError> {
         if self.contents == Contents::Backups {
             self.protect(backup.name);
         }
@@ -493,10 +504,10 @@ impl Store for DirectoryStore {
         }))
     }
 
-    fn remove(&mut self, entries: &[&Entry], _: &Progress) -> Result<(), OperationError> {
+    fn remove(&mut self, entries: &[&CatalogEntry], _: &VolumeProgress) -> Result<(), OperationError> {
         let removing = self.path(REMOVING);
         let mut outcome = Ok(());
-        for Entry { name, .. } in entries {
+        for CatalogEntry { name, .. } in entries {
             // A test copy may run for a day, which must not hold up the removal of the others.
             if self.is_protected(name) {
                 outcome = Err(OperationError::BeingRestored(name.clone()));

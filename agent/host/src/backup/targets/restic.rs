@@ -19,19 +19,19 @@ mod lock;
 mod process;
 pub mod settings;
 
-use client::{Client, NO_LOCK, WAIT_FOR_LOCK};
+use client::{NO_LOCK, ResticClient, WAIT_FOR_LOCK};
 use error::ResticError;
-use listing::{Group, Snapshot, instance_tags};
-use process::{Process, Stream};
+use listing::{Group, ResticSnapshot, instance_tags};
+use process::{DataStream, Process};
 
-use super::Store;
+use super::BackupStore;
 use crate::backup::capture::Capture;
-use crate::backup::catalog::{Backup, BackupMetadata, Catalog, Entry};
+use crate::backup::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry};
 use crate::backup::error::OperationError;
 use crate::volumes::checksum::{CHUNK_BYTES, Checksum};
-use crate::volumes::copy::{CopyError, Disk, copy_stream};
+use crate::volumes::copy::{ImageCopyError, ReadableDisk, copy_stream};
 use crate::volumes::mounts;
-use crate::volumes::progress::{Progress, Step};
+use crate::volumes::progress::{VolumeProgress, VolumeStep};
 
 /// How often an image is read while a prune keeps moving its data.
 const MAX_READS: usize = 5;
@@ -53,7 +53,7 @@ pub fn removal_hint(instance: &str, name: &str) -> String {
 
 /// The backups of one instance in a repository.
 pub struct Repository<'a> {
-    client: Client<'a>,
+    client: ResticClient<'a>,
     instance: InstanceId,
     local_path: Option<PathBuf>,
     /// The backups as of the last listing, including incomplete ones.
@@ -63,11 +63,11 @@ pub struct Repository<'a> {
 /// A part of the output of `restic forget`.
 #[derive(Deserialize)]
 struct Policy {
-    keep: Option<Vec<Snapshot>>,
+    keep: Option<Vec<ResticSnapshot>>,
 }
 
 impl<'a> Repository<'a> {
-    pub fn new(client: Client<'a>, instance: &InstanceId) -> Self {
+    pub fn new(client: ResticClient<'a>, instance: &InstanceId) -> Self {
         Self {
             local_path: client.settings.local_path(),
             client,
@@ -77,12 +77,12 @@ impl<'a> Repository<'a> {
     }
 
     /// Builds the catalog from a listing with these `options`.
-    fn list(&self, options: &[&str], progress: &Progress) -> Result<Catalog, OperationError> {
+    fn list(&self, options: &[&str], progress: &VolumeProgress) -> Result<Catalog, OperationError> {
         let listing = listing::list(&self.client, &self.instance, options, progress)?;
         let mut groups = listing::group(listing.snapshots);
         // The missing part of an incomplete backup may be unreadable, so it must not be taken for a leftover.
         groups.retain(|group| group.is_complete() || listing.unreadable.is_empty());
-        let unreadable = listing.unreadable.iter().map(|id| Entry {
+        let unreadable = listing.unreadable.iter().map(|id| CatalogEntry {
             name: format!("{UNREADABLE_PREFIX}{id:.8}"),
             sequence: 0,
             metadata: Err("restic cannot load it".to_owned()),
@@ -111,11 +111,11 @@ impl<'a> Repository<'a> {
         id: &str,
         image: &str,
         target: Option<&File>,
-        progress: &Progress,
+        progress: &VolumeProgress,
     ) -> Result<(Checksum, u64), OperationError> {
         // A verification must find what would stop a restore on another host, which has no cache.
         let arguments = [NO_LOCK, &format!("--no-cache={}", target.is_none()), id, &format!("/{image}")];
-        let mut restic = self.client.spawn("dump", &arguments, Stream::Output, progress)?;
+        let mut restic = self.client.spawn("dump", &arguments, DataStream::Output, progress)?;
         let copied = copy_stream(&mut restic, target, progress);
         progress.check()?;
         let copied = copied.map_err(OperationError::copying(image))?;
@@ -137,7 +137,7 @@ impl<'a> Repository<'a> {
     }
 }
 
-impl Store for Repository<'_> {
+impl BackupStore for Repository<'_> {
     fn local_path(&self) -> Option<&Path> {
         self.local_path.as_deref()
     }
@@ -154,12 +154,12 @@ impl Store for Repository<'_> {
         self.location()
     }
 
-    fn catalog(&self, progress: &Progress) -> Result<Catalog, OperationError> {
+    fn catalog(&self, progress: &VolumeProgress) -> Result<Catalog, OperationError> {
         self.list(&[NO_LOCK], progress)
     }
 
     /// This listing takes a lock, so a prune or a repository that cannot be written is noticed before the guest is affected.
-    fn open_for_writing(&mut self, progress: &Progress) -> Result<Catalog, OperationError> {
+    fn open_for_writing(&mut self, progress: &VolumeProgress) -> Result<Catalog, OperationError> {
         let catalog = self.client.without_stale_locks(progress, || self.list(&[], progress))?;
         let is_own = |backup: Backup<'_>| {
             backup.metadata.node == *self.client.node && backup.metadata.cluster == Some(self.client.cluster)
@@ -180,23 +180,23 @@ impl Store for Repository<'_> {
         name: &str,
         metadata: BackupMetadata,
         capture: &mut Capture<'_>,
-        progress: &Progress,
+        progress: &VolumeProgress,
     ) -> Result<BackupMetadata, OperationError> {
         let tags = listing::all_tags(name, &metadata);
         let host = format!("--host={}", self.client.node);
 
-        progress.begin(Step::Copying, metadata.total_bytes());
+        progress.begin(VolumeStep::Copying, metadata.total_bytes());
         for (index, image) in metadata.images.keys().enumerate() {
             let file_name = format!("--stdin-filename={image}");
             let mut arguments: Vec<_> = self.client.settings.extra_backup_args.iter().map(String::as_str).collect();
             // `--force` skips the search for a parent snapshot, which is of no use for a stream.
             arguments.extend(["--stdin", "--quiet", "--force", WAIT_FOR_LOCK, &file_name, &host, &tags]);
-            let mut restic = self.client.spawn("backup", &arguments, Stream::Input, progress)?;
+            let mut restic = self.client.spawn("backup", &arguments, DataStream::Input, progress)?;
 
             let sent = send(&mut *capture.disk(image)?, &mut restic, progress);
             progress.check()?;
             match sent {
-                Err(CopyError::Write(error)) => return Err(restic.abort(&error).into()),
+                Err(ImageCopyError::Write(error)) => return Err(restic.abort(&error).into()),
                 sent => sent.map_err(OperationError::copying(image))?,
             }
 
@@ -225,7 +225,7 @@ impl Store for Repository<'_> {
         backup: Backup<'_>,
         image: &str,
         target: Option<&File>,
-        progress: &Progress,
+        progress: &VolumeProgress,
     ) -> Result<Option<Checksum>, OperationError> {
         let damaged = |reason: &str| OperationError::damaged_image(backup.name, image, reason);
         let Some(id) = self.snapshot_id(backup, image) else {
@@ -253,13 +253,17 @@ impl Store for Repository<'_> {
             // The next attempt starts from the beginning of the image.
             progress.rewind(done_bytes);
             if let Some(target) = target {
-                target.set_len(0).map_err(CopyError::Write).map_err(OperationError::copying(image))?;
+                target.set_len(0).map_err(ImageCopyError::Write).map_err(OperationError::copying(image))?;
             }
         }
         Err(ResticError::Changing.into())
     }
 
-    fn kept_by_policy(&self, backups: &[Backup<'_>], progress: &Progress) -> Result<BTreeSet<String>, OperationError> {
+    fn kept_by_policy(
+        &self,
+        backups: &[Backup<'_>],
+        progress: &VolumeProgress,
+    ) -> Result<BTreeSet<String>, OperationError> {
         let prune_opts = &self.client.settings.prune_opts;
         if prune_opts.is_empty() || backups.is_empty() {
             return Ok(BTreeSet::new());
@@ -291,7 +295,7 @@ impl Store for Repository<'_> {
         Ok(kept)
     }
 
-    fn remove(&mut self, entries: &[&Entry], progress: &Progress) -> Result<(), OperationError> {
+    fn remove(&mut self, entries: &[&CatalogEntry], progress: &VolumeProgress) -> Result<(), OperationError> {
         let groups = self.groups.borrow();
         let is_surplus = |group: &&Group| {
             self.is_leftover(group, &groups)
@@ -303,7 +307,11 @@ impl Store for Repository<'_> {
 }
 
 /// Writes all of a disk to restic. Holes are not read, but restic needs their zeros.
-fn send(disk: &mut dyn Disk, restic: &mut Process<'_>, progress: &Progress) -> Result<(), CopyError> {
+fn send(
+    disk: &mut dyn ReadableDisk,
+    restic: &mut Process<'_>,
+    progress: &VolumeProgress,
+) -> Result<(), ImageCopyError> {
     let bytes = disk.bytes();
     let zeros = vec![0; CHUNK_BYTES];
     let mut buffer = vec![0; CHUNK_BYTES];
@@ -316,10 +324,10 @@ fn send(disk: &mut dyn Disk, restic: &mut Process<'_>, progress: &Progress) -> R
         let chunk = if next_data >= at + length as u64 {
             &zeros[..length]
         } else {
-            disk.read(at, &mut buffer[..length]).map_err(CopyError::Read)?;
+            disk.read(at, &mut buffer[..length]).map_err(ImageCopyError::Read)?;
             &buffer[..length]
         };
-        restic.write_all(chunk).map_err(CopyError::Write)?;
+        restic.write_all(chunk).map_err(ImageCopyError::Write)?;
         progress.advance(length as u64)?;
     }
     Ok(())

@@ -14,7 +14,7 @@ fn the_cleanup_of_killed_vms_does_not_stop_the_keepalives() {
     populate(&web, false);
     host.process.step(at(6000));
     host.process.step(at(6010));
-    assert_eq!(host.stage(6010), Stage::Clearing, "db-0 still runs");
+    assert_eq!(host.stage(6010), FenceStage::Clearing, "db-0 still runs");
     assert_eq!(host.pets(), before);
 
     // The cleanup of web-0 starts before db-0 exits, so the slice is never empty.
@@ -45,7 +45,7 @@ fn the_device_of_a_dead_fence_is_stopped_only_after_its_vms() {
     let device = tempfile::NamedTempFile::new().unwrap();
     let root = host.groups.0.path();
     let watchdog = Box::new(Device::new(device.path(), &RunDir::new(root)));
-    let systemd = Notifier::new(None, Box::new(io::sink()));
+    let systemd = FenceNotifier::new(None, Box::new(io::sink()));
     host.process = FenceProcess::new(Slice::new(root), root.join("unsynced"), watchdog, systemd, None);
     host.groups.run(&[getpid()]);
     host.request(0, &FenceRequest::End);

@@ -25,7 +25,7 @@ fn unsynced_writes_let_the_watchdog_reset_the_host_within_the_kill_timeout() {
             last_pet_ms = ms;
         }
     }
-    assert_eq!(host.stage(9000), Stage::Clearing, "arming again would release the instance");
+    assert_eq!(host.stage(9000), FenceStage::Clearing, "arming again would release the instance");
     let timeout = Duration::from_secs(host.watchdog.0.lock().unwrap().timeout.unwrap().into());
     assert!(at(last_pet_ms).after(timeout) < at(5000).after(LeaseTerms::FAST.kill()));
 }
@@ -53,7 +53,7 @@ fn only_a_fence_with_a_watchdog_device_can_reset() {
     let mut host = Host::running();
     assert_eq!(host.request(0, &FenceRequest::CanReset), FenceReply::Done);
     let root = host.groups.0.path();
-    let systemd = Notifier::new(None, Box::new(io::sink()));
+    let systemd = FenceNotifier::new(None, Box::new(io::sink()));
     host.process = FenceProcess::new(Slice::new(root), root.join("unsynced"), Box::new(NoWatchdog), systemd, None);
     assert_eq!(host.request(0, &FenceRequest::CanReset), FenceReply::Refused(FenceRefusal::NoWatchdog));
 }

@@ -34,23 +34,23 @@ fn whatever_cloud_init_reads_has_no_defect() {
 #[test]
 fn whatever_cloud_init_ignores_has_its_cause() {
     for (data, expected) in [
-        (&b"packages: [nginx]\n"[..], Defect::NoHeader),
-        (b"# cloud-config\n", Defect::NoHeader),
-        (b"---\n#cloud-config\n", Defect::NoHeader),
-        (b"\xef\xbb\xbf#cloud-config\n", Defect::ByteOrderMark),
-        (b"\xff\xfe#\0c\0", Defect::Utf16),
-        (b"#\0c\0", Defect::NotUtf8),
-        (b"#cloud-config\n# caf\xe9\n", Defect::NotUtf8),
-        (b"#cloud-config\npackages:\n\t- nginx\n", Defect::InvalidYaml { line: Some(3) }),
-        (b"#cloud-config\npassword: *x\n", Defect::InvalidYaml { line: Some(2) }),
-        (b"#cloud-config\npackages: [nginx\nusers:\n  - ada\n", Defect::InvalidYaml { line: Some(3) }),
-        (b"#cloud-config\nhostname:web\n", Defect::NotMapping),
-        (b"#cloud-config\n- a\n", Defect::NotMapping),
-        (b"#cloud-config\na: 1\n---\nb: 2\n", Defect::InvalidYaml { line: None }),
+        (&b"packages: [nginx]\n"[..], UserDataDefect::NoHeader),
+        (b"# cloud-config\n", UserDataDefect::NoHeader),
+        (b"---\n#cloud-config\n", UserDataDefect::NoHeader),
+        (b"\xef\xbb\xbf#cloud-config\n", UserDataDefect::ByteOrderMark),
+        (b"\xff\xfe#\0c\0", UserDataDefect::Utf16),
+        (b"#\0c\0", UserDataDefect::NotUtf8),
+        (b"#cloud-config\n# caf\xe9\n", UserDataDefect::NotUtf8),
+        (b"#cloud-config\npackages:\n\t- nginx\n", UserDataDefect::InvalidYaml { line: Some(3) }),
+        (b"#cloud-config\npassword: *x\n", UserDataDefect::InvalidYaml { line: Some(2) }),
+        (b"#cloud-config\npackages: [nginx\nusers:\n  - ada\n", UserDataDefect::InvalidYaml { line: Some(3) }),
+        (b"#cloud-config\nhostname:web\n", UserDataDefect::NotMapping),
+        (b"#cloud-config\n- a\n", UserDataDefect::NotMapping),
+        (b"#cloud-config\na: 1\n---\nb: 2\n", UserDataDefect::InvalidYaml { line: None }),
     ] {
         assert_eq!([defect(data), defect(&gzip(data))], [Some(expected); 2]);
     }
-    assert_eq!(defect(&gzip(b"#cloud-config\n")[..20]), Some(Defect::DamagedGzip));
+    assert_eq!(defect(&gzip(b"#cloud-config\n")[..20]), Some(UserDataDefect::DamagedGzip));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use std::{io, thread};
 use blixard_model::types::InstanceId;
 use blixard_sys::program::run_tool;
 
-use super::{Connection, Hold, Holds};
+use super::{Hold, HoldConnection, Holds};
 use crate::fence::{processes_of, wait_while_suspended};
 use crate::run_dir::RunDir;
 
@@ -75,7 +75,9 @@ pub(crate) fn await_owner(run_dir: &RunDir, id: &InstanceId) -> io::Result<()> {
 /// hold, because a pause that has timed out may still have taken effect.
 pub fn end(run_dir: &RunDir, id: &InstanceId) {
     let holds = Holds::of(run_dir, id);
-    while let Err(error) = Connection::open(run_dir, id).and_then(|mut guest| holds.release(Hold::Backup, &mut guest)) {
+    while let Err(error) =
+        HoldConnection::open(run_dir, id).and_then(|mut guest| holds.release(Hold::Backup, &mut guest))
+    {
         if !is_held(run_dir, id) {
             return;
         }

@@ -12,7 +12,7 @@ use blixard_model::types::InstanceId;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{Execution, Hypervisor, Request};
+use super::{ConnectedHypervisor, Execution, HoldRequest};
 use crate::account::{AccountIds, KVM_GROUP};
 use crate::fence::processes_of;
 use crate::hypervisor::ControlSocket;
@@ -24,7 +24,7 @@ use crate::run_dir::{InstalledVm, RunDir};
 const LOCK_TIMEOUT: Duration = PAUSE_TIMEOUT.saturating_mul(10);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub struct Connection {
+pub struct HoldConnection {
     channel: Channel,
     /// The runner chooses the path of the socket, so only the VM's user may access it.
     user: AccountIds,
@@ -38,7 +38,7 @@ enum Channel {
     Signals(Vec<Pid>),
 }
 
-impl Connection {
+impl HoldConnection {
     /// Waits for any other launcher's connection to end, and connects. Requires root.
     pub fn open(run_dir: &RunDir, id: &InstanceId) -> io::Result<Self> {
         let installed = match run_dir.vm(id).read().map_err(io::Error::other)? {
@@ -63,15 +63,15 @@ impl Channel {
     }
 }
 
-impl Hypervisor for Connection {
+impl ConnectedHypervisor for HoldConnection {
     fn execution(&mut self) -> io::Result<Execution> {
         if let Channel::Qmp(monitor) = &mut self.channel { monitor.execution() } else { Ok(Execution::Running) }
     }
 
-    fn send(&mut self, request: Request) -> io::Result<()> {
-        let is_pause = request == Request::Pause;
+    fn send(&mut self, request: HoldRequest) -> io::Result<()> {
+        let is_pause = request == HoldRequest::Pause;
         let sent = self.user.run_as(|| match &mut self.channel {
-            Channel::Qmp(monitor) => Hypervisor::send(monitor, request),
+            Channel::Qmp(monitor) => ConnectedHypervisor::send(monitor, request),
             Channel::Socket(socket) => socket.set_paused(is_pause),
             Channel::Signals(processes) => signal(processes, if is_pause { Signal::STOP } else { Signal::CONT }),
         });

@@ -23,16 +23,16 @@ impl Qemu {
     }
 }
 
-impl Hypervisor for Qemu {
+impl ConnectedHypervisor for Qemu {
     fn execution(&mut self) -> io::Result<Execution> {
         Ok(self.execution)
     }
 
-    fn send(&mut self, request: Request) -> io::Result<()> {
+    fn send(&mut self, request: HoldRequest) -> io::Result<()> {
         self.crash_point();
         self.execution = match (request, self.execution) {
-            (Request::Pause, Execution::Sent) | (Request::Resume, Execution::Asleep) => self.execution,
-            (Request::Resume | Request::Wake, _) if !self.is_disk_full => Execution::Running,
+            (HoldRequest::Pause, Execution::Sent) | (HoldRequest::Resume, Execution::Asleep) => self.execution,
+            (HoldRequest::Resume | HoldRequest::Wake, _) if !self.is_disk_full => Execution::Running,
             _ => Execution::Paused,
         };
         self.crash_point();
@@ -184,11 +184,11 @@ fn a_sleeping_guest_is_woken_unless_it_is_held() {
 #[test]
 fn a_failed_pause_is_an_operators_hold_only_if_it_may_yet_take_effect() {
     struct Failing(io::ErrorKind);
-    impl Hypervisor for Failing {
+    impl ConnectedHypervisor for Failing {
         fn execution(&mut self) -> io::Result<Execution> {
             Ok(Execution::Running)
         }
-        fn send(&mut self, _: Request) -> io::Result<()> {
+        fn send(&mut self, _: HoldRequest) -> io::Result<()> {
             Err(self.0.into())
         }
     }

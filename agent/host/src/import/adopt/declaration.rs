@@ -2,14 +2,14 @@
 
 use blixard_model::types::{NodeName, VmName};
 
-use super::source::{PathChange, Share, Source};
+use super::source::{AdoptedShare, AdoptionSource, PathChange};
 use crate::runner::survey::GuestMachineId;
 
 /// The longest value of the option `hostName`.
 const MAX_HOST_NAME: usize = 63;
 
 /// Returns the declaration of `source` as the VM `vm`, followed by the changes that its configuration needs.
-pub fn declaration(source: &Source, vm: &VmName, host: &NodeName) -> String {
+pub fn declaration(source: &AdoptionSource, vm: &VmName, host: &NodeName) -> String {
     let old = source.name.as_str();
     let mut options = Vec::new();
     let mut guest = Vec::new();
@@ -71,9 +71,9 @@ pub fn declaration(source: &Source, vm: &VmName, host: &NodeName) -> String {
     )
 }
 
-fn declare_converted_shares(source: &Source, guest: &mut Vec<String>, steps: &mut Vec<String>) {
+fn declare_converted_shares(source: &AdoptionSource, guest: &mut Vec<String>, steps: &mut Vec<String>) {
     let mut volumes = Vec::new();
-    for Share { declared, mount_point, image, size_mib, .. } in source.converted_shares() {
+    for AdoptedShare { declared, mount_point, image, size_mib, .. } in source.converted_shares() {
         steps.push(format!("Remove the share with source = {} from microvm.shares.", nix_string(declared)));
         if mount_point.is_none() {
             steps.push(format!("Set the mountPoint of {image} to that of the share."));

@@ -10,7 +10,7 @@ use blixard_model::types::{MAX_VM_NAME, VmName};
 
 use super::AdoptError;
 use crate::runner::Runner;
-use crate::runner::survey::{Survey, WritableShare};
+use crate::runner::survey::{RunnerSurvey, WritableShare};
 use crate::shell::word;
 use crate::volumes::VolumeDir;
 
@@ -55,7 +55,7 @@ impl SourceName {
 
 /// A file that becomes a volume.
 #[derive(Debug)]
-pub struct Image {
+pub struct AdoptedImage {
     /// The file itself, if its name in the VM's directory is a symbolic link.
     pub path: PathBuf,
     pub bytes: u64,
@@ -63,7 +63,7 @@ pub struct Image {
 
 /// A writable directory share, which can become a volume.
 #[derive(Debug)]
-pub struct Share {
+pub struct AdoptedShare {
     pub path: PathBuf,
     /// The `source` in the guest's configuration.
     pub declared: String,
@@ -84,23 +84,23 @@ pub struct PathChange {
 }
 
 #[derive(Debug)]
-pub struct Source {
+pub struct AdoptionSource {
     pub name: SourceName,
     pub directory: PathBuf,
     /// Whether `microvm.vms.NAME.flake` or the `microvm` command installed the VM.
     pub is_from_flake: bool,
-    pub runner: Survey,
+    pub runner: RunnerSurvey,
     /// By file name.
-    pub images: BTreeMap<String, Image>,
+    pub images: BTreeMap<String, AdoptedImage>,
     /// The paths and devices that pin the VM to this host.
     pub pins: Vec<String>,
     pub path_changes: Vec<PathChange>,
-    pub shares: Vec<Share>,
+    pub shares: Vec<AdoptedShare>,
     /// The images that are used in place, and the entries of the VM's directory that have no known purpose.
     pub left_behind: Vec<PathBuf>,
 }
 
-impl Source {
+impl AdoptionSource {
     /// # Errors
     /// The directory has no VM, or its runner or an image cannot be read or adopted.
     pub fn read(state_dir: &Path, name: &SourceName) -> Result<Self, AdoptError> {
@@ -111,7 +111,7 @@ impl Source {
             return Err(AdoptError::NoVm(directory));
         }
 
-        let runner = Survey::of(&Runner::new(directory.join("current")), &directory.join("toplevel"));
+        let runner = RunnerSurvey::of(&Runner::new(directory.join("current")), &directory.join("toplevel"));
         let declared_images = runner.images.clone();
         let shares = runner.shares.clone();
         let mut source = Self {
@@ -155,7 +155,7 @@ impl Source {
         Ok(())
     }
 
-    pub fn converted_shares(&self) -> impl Iterator<Item = &Share> {
+    pub fn converted_shares(&self) -> impl Iterator<Item = &AdoptedShare> {
         self.shares.iter().filter(|share| share.is_converted)
     }
 
@@ -204,7 +204,7 @@ impl Source {
         let numbered = (2..u32::MAX).map(|number| format!("{stem}-{number}.img"));
         let image = std::iter::once(format!("{stem}.img")).chain(numbered).find(|name| !is_taken(name));
         let image = image.expect("a VM has finitely many images");
-        self.shares.push(Share { path, declared, mount_point, image, is_converted: false, size_mib: None });
+        self.shares.push(AdoptedShare { path, declared, mount_point, image, is_converted: false, size_mib: None });
     }
 
     /// Records what else is in the VM's directory. A runner that microvm.nix did not build may use it as a disk.
@@ -251,7 +251,7 @@ impl Source {
 }
 
 /// Returns the files in a VM's directory that are images, including those that symbolic links point to.
-fn images(directory: &Path, runner: &Survey) -> Result<BTreeMap<String, Image>, AdoptError> {
+fn images(directory: &Path, runner: &RunnerSurvey) -> Result<BTreeMap<String, AdoptedImage>, AdoptError> {
     let unreadable = |path: &Path, source| AdoptError::Read { path: path.to_owned(), source };
     let mut images = BTreeMap::new();
     for entry in fs::read_dir(directory).map_err(|source| unreadable(directory, source))? {
@@ -274,7 +274,7 @@ fn images(directory: &Path, runner: &Survey) -> Result<BTreeMap<String, Image>, 
                 return Err(AdoptError::ForeignLink(link));
             }
             let path = link.canonicalize().map_err(|source| unreadable(&link, source))?;
-            images.insert(name, Image { path, bytes: file.len() });
+            images.insert(name, AdoptedImage { path, bytes: file.len() });
         }
     }
     Ok(images)

@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use blixard_model::types::InstanceId;
 
 use super::AdoptError;
-use super::source::Source;
+use super::source::AdoptionSource;
 use crate::account::AccountIds;
 use crate::import::workspace::Workspace;
-use crate::import::{SourceError, directory};
+use crate::import::{ImportSourceError, directory};
 use crate::shell::word;
 use crate::volumes::VolumeDir;
 use crate::volumes::copy::FileDisk;
 use crate::volumes::lock::VolumeLock;
 use crate::volumes::note::Note;
-use crate::volumes::progress::Progress;
+use crate::volumes::progress::VolumeProgress;
 use crate::volumes::staging::Staged;
 
 /// An adoption that has locked its instance. Dropping it removes whatever it has staged.
@@ -38,8 +38,8 @@ impl Adoption {
         volumes: &VolumeDir,
         instance: &InstanceId,
         owner: &AccountIds,
-        source: &Source,
-        progress: &Progress,
+        source: &AdoptionSource,
+        progress: &VolumeProgress,
     ) -> Result<Self, AdoptError> {
         let lock = volumes.lock_instance(instance).map_err(AdoptError::Volumes)?;
         // This also frees the space of an adoption that was killed.
@@ -64,14 +64,15 @@ impl Adoption {
     ///
     /// # Errors
     /// `Volumes`, `Copy`.
-    pub fn copy(&self, source: &mut Source, progress: &Progress) -> Result<Vec<String>, AdoptError> {
+    pub fn copy(&self, source: &mut AdoptionSource, progress: &VolumeProgress) -> Result<Vec<String>, AdoptError> {
         let directory = self.volumes.work_area(&self.instance);
         let workspace = Workspace::new(&directory, progress);
         let mut warnings = Vec::new();
         for (name, image) in &source.images {
             let target = self.staged.create_image(name).map_err(AdoptError::Volumes)?;
-            let copied = open(&image.path)
-                .and_then(|file| workspace.copy_disk(FileDisk::whole(&file).map_err(SourceError::Read)?, &target));
+            let copied = open(&image.path).and_then(|file| {
+                workspace.copy_disk(FileDisk::whole(&file).map_err(ImportSourceError::Read)?, &target)
+            });
             copied.map_err(failed(&image.path))?;
         }
         for share in source.shares.iter_mut().filter(|share| share.is_converted) {
@@ -98,10 +99,14 @@ impl Adoption {
 }
 
 /// Opens an image by its canonical path, which was checked when the VM's directory was read.
-fn open(path: &Path) -> Result<File, SourceError> {
-    File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path).map_err(SourceError::Read)
+fn open(path: &Path) -> Result<File, ImportSourceError> {
+    File::options()
+        .read(true)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
+        .open(path)
+        .map_err(ImportSourceError::Read)
 }
 
-fn failed(path: &Path) -> impl Fn(SourceError) -> AdoptError {
+fn failed(path: &Path) -> impl Fn(ImportSourceError) -> AdoptError {
     move |source| AdoptError::Copy { name: word(path), source }
 }

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 
 use super::AdoptError;
 use super::declaration::declaration;
-use super::source::{Source, SourceName};
+use super::source::{AdoptionSource, SourceName};
 use super::stage::Adoption;
 use crate::account::AccountIds;
 use crate::runner::Runner;
-use crate::runner::survey::{GuestMachineId, Survey};
+use crate::runner::survey::{GuestMachineId, RunnerSurvey};
 use crate::volumes::VolumeDir;
-use crate::volumes::progress::Progress;
+use crate::volumes::progress::VolumeProgress;
 
 const ID: &str = "5e1f0c2ab7d94e6f8a3b1c0d9e8f7a6b";
 const ID_OPTION: &str = r#"microvm.machineId = "5e1f0c2a-b7d9-4e6f-8a3b-1c0d9e8f7a6b";"#;
@@ -44,8 +44,8 @@ impl Installed {
         fs::write(self.path(name), text).unwrap();
     }
 
-    fn read(&self) -> Result<Source, AdoptError> {
-        Source::read(self.0.path(), &"mail".parse().unwrap())
+    fn read(&self) -> Result<AdoptionSource, AdoptError> {
+        AdoptionSource::read(self.0.path(), &"mail".parse().unwrap())
     }
 
     fn declaration(&self) -> String {
@@ -78,7 +78,7 @@ fn volumes_and_9p_shares_are_read_from_the_command_line_of_each_hypervisor() {
         (&firecracker, &[]),
     ] {
         vm.run(arguments);
-        let runner = Survey::of(&Runner::new(vm.path("current")), &vm.path("toplevel"));
+        let runner = RunnerSurvey::of(&Runner::new(vm.path("current")), &vm.path("toplevel"));
         assert_eq!(runner.images, ["a b.img", "/dev/a"], "{arguments}");
         assert_eq!(runner.shares, shares, "{arguments}");
     }
@@ -256,7 +256,7 @@ fn a_cancelled_adoption_leaves_nothing_and_a_rerun_converts_the_share() {
     let mut source = vm.read().unwrap();
     source.convert_shares(&[vm.path("state")]).unwrap();
 
-    let progress = Progress::default();
+    let progress = VolumeProgress::default();
     let adoption = Adoption::begin(&volumes, &instance, &owner, &source, &progress).unwrap();
     let second = Adoption::begin(&volumes, &instance, &owner, &source, &progress);
     assert!(matches!(second, Err(AdoptError::Volumes(_))));
@@ -266,7 +266,7 @@ fn a_cancelled_adoption_leaves_nothing_and_a_rerun_converts_the_share() {
     assert_eq!(fs::read_dir(volumes.root()).unwrap().count(), 1, "only the notes remain");
 
     // Another test's child process may briefly inherit the lock's descriptor, so this uses another instance.
-    let progress = Progress::default();
+    let progress = VolumeProgress::default();
     let instance = "mail-1".parse().unwrap();
     let adoption = Adoption::begin(&volumes, &instance, &owner, &source, &progress).unwrap();
     assert_eq!(adoption.copy(&mut source, &progress).unwrap(), [""; 0]);

@@ -46,8 +46,8 @@ fn with_boot_code(disk: File) -> File {
 
 /// Returns the mismatches under UEFI, under a BIOS, and as an extra disk.
 fn mismatches(disk: &File, sector_bytes: Option<u64>) -> [Option<Mismatch>; 3] {
-    let layout = Layout::of(disk, 2 * MIB).unwrap();
-    [Some(Uefi), Some(Bios), None].map(|firmware| layout.mismatch(Hardware { firmware, sector_bytes }))
+    let layout = BootLayout::of(disk, 2 * MIB).unwrap();
+    [Some(Uefi), Some(Bios), None].map(|firmware| layout.mismatch(DiskHardware { firmware, sector_bytes }))
 }
 
 #[test]

@@ -13,31 +13,31 @@ use rustix::fs::{OFlags, major, minor};
 use super::ext4::{Ext4, Inode, ROOT_INODE, stored_acl};
 use super::survey::{attributes, names};
 use crate::files::open_file;
-use crate::import::error::SourceError;
+use crate::import::error::ImportSourceError;
 use crate::volumes::copy::{FileDisk, checksum};
-use crate::volumes::progress::Progress;
+use crate::volumes::progress::VolumeProgress;
 
 /// Checks that `image` has exactly the entries of `root`, with their contents and attributes.
-pub fn compare(root: &Path, image: &File, progress: &Progress) -> Result<(), SourceError> {
-    let volume = Ext4::open(image).map_err(SourceError::Write)?;
+pub fn compare(root: &Path, image: &File, progress: &VolumeProgress) -> Result<(), ImportSourceError> {
+    let volume = Ext4::open(image).map_err(ImportSourceError::Write)?;
     let mut pending = vec![(root.to_owned(), ROOT_INODE)];
     let mut linked = HashMap::new();
     while let Some((path, number)) = pending.pop() {
         progress.check()?;
         let entry = fs::symlink_metadata(&path).map_err(unreadable(&path))?;
-        let inode = volume.inode(number).map_err(SourceError::Write)?;
+        let inode = volume.inode(number).map_err(ImportSourceError::Write)?;
 
         // All links to one file must share an inode in the volume too, which is then compared only once.
         if entry.is_file() && entry.nlink() > 1 {
             match linked.insert((entry.dev(), entry.ino()), number) {
                 Some(first) if first == number => continue,
-                Some(_) => return Err(SourceError::NotPreserved { path, property: "hard link" }),
+                Some(_) => return Err(ImportSourceError::NotPreserved { path, property: "hard link" }),
                 None => {}
             }
         }
 
         if let Some(property) = differing_property(&volume, &inode, &path, &entry).map_err(unreadable(&path))? {
-            return Err(SourceError::NotPreserved { path, property });
+            return Err(ImportSourceError::NotPreserved { path, property });
         }
 
         if entry.is_file() {
@@ -50,14 +50,19 @@ pub fn compare(root: &Path, image: &File, progress: &Progress) -> Result<(), Sou
 }
 
 /// Checks that `inode` has the data of the file at `path`.
-fn compare_data(volume: &Ext4<'_>, inode: &Inode, path: &Path, progress: &Progress) -> Result<(), SourceError> {
+fn compare_data(
+    volume: &Ext4<'_>,
+    inode: &Inode,
+    path: &Path,
+    progress: &VolumeProgress,
+) -> Result<(), ImportSourceError> {
     let file = open_file(path, OFlags::RDONLY).map_err(unreadable(path))?;
     let expected = checksum(&mut FileDisk::whole(&file).map_err(unreadable(path))?, progress)?;
 
     // The copy is read without `progress`, so that each file counts only once.
-    let found = checksum(&mut volume.contents(inode).map_err(SourceError::Write)?, &Progress::default())?;
+    let found = checksum(&mut volume.contents(inode).map_err(ImportSourceError::Write)?, &VolumeProgress::default())?;
     if found != expected {
-        return Err(SourceError::NotPreserved { path: path.to_owned(), property: "data" });
+        return Err(ImportSourceError::NotPreserved { path: path.to_owned(), property: "data" });
     }
     Ok(())
 }
@@ -68,12 +73,12 @@ fn compare_entries(
     inode: &Inode,
     path: &Path,
     is_root: bool,
-) -> Result<Vec<(PathBuf, u64)>, SourceError> {
-    let mut unmatched = volume.entries(inode).map_err(SourceError::Write)?;
+) -> Result<Vec<(PathBuf, u64)>, ImportSourceError> {
+    let mut unmatched = volume.entries(inode).map_err(ImportSourceError::Write)?;
     let mut children = Vec::new();
     for name in names(path).map_err(unreadable(path))? {
         let Some(number) = unmatched.remove(&name) else {
-            return Err(SourceError::NotPreserved { path: path.join(name), property: "directory entry" });
+            return Err(ImportSourceError::NotPreserved { path: path.join(name), property: "directory entry" });
         };
         children.push((path.join(name), number));
     }
@@ -83,13 +88,13 @@ fn compare_entries(
         unmatched.remove(OsStr::new("lost+found"));
     }
     if !unmatched.is_empty() {
-        return Err(SourceError::NotPreserved { path: path.to_owned(), property: "list of entries" });
+        return Err(ImportSourceError::NotPreserved { path: path.to_owned(), property: "list of entries" });
     }
     Ok(children)
 }
 
-fn unreadable(path: &Path) -> impl Fn(io::Error) -> SourceError {
-    move |source| SourceError::ReadEntry { path: path.to_owned(), source }
+fn unreadable(path: &Path) -> impl Fn(io::Error) -> ImportSourceError {
+    move |source| ImportSourceError::ReadEntry { path: path.to_owned(), source }
 }
 
 fn differing_property(
@@ -147,7 +152,7 @@ mod tests {
         for (expected, change) in changes {
             let [root, volumes] = [(); 2].map(|()| tempfile::tempdir().unwrap());
             let root = root.path();
-            let progress = Progress::default();
+            let progress = VolumeProgress::default();
             for name in ["a", "b"] {
                 fs::write(root.join(name), "data").unwrap();
             }
@@ -166,7 +171,10 @@ mod tests {
             change(root).unwrap();
             reset_times();
             let error = compare(root, &image, &progress).unwrap_err();
-            assert!(matches!(error, SourceError::NotPreserved { property, .. } if property == expected), "{error}");
+            assert!(
+                matches!(error, ImportSourceError::NotPreserved { property, .. } if property == expected),
+                "{error}"
+            );
         }
     }
 }

@@ -13,7 +13,7 @@ use std::os::unix::fs::FileExt as _;
 
 use super::survey::Attributes;
 use crate::import::fields::{index, le, slice};
-use crate::volumes::copy::Disk;
+use crate::volumes::copy::ReadableDisk;
 
 pub const BLOCK_BYTES: u64 = 4096;
 pub const ROOT_INODE: u64 = 2;
@@ -194,7 +194,7 @@ impl FileContents<'_> {
     }
 }
 
-impl Disk for FileContents<'_> {
+impl ReadableDisk for FileContents<'_> {
     fn bytes(&self) -> u64 {
         self.bytes
     }

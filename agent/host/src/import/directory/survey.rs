@@ -13,7 +13,7 @@ use rustix::io::Errno;
 
 use super::ext4::BLOCK_BYTES;
 use crate::files::open_file;
-use crate::import::error::SourceError;
+use crate::import::error::ImportSourceError;
 use crate::import::workspace::Workspace;
 use crate::shell::word;
 use crate::volumes::BLOCK;
@@ -34,7 +34,7 @@ const MOUNTS: &str = "the contents of other mounted file systems were included";
 pub type Attributes = BTreeMap<Vec<u8>, Vec<u8>>;
 
 #[derive(Default)]
-pub struct Survey {
+pub struct DirectorySurvey {
     pub entries: u64,
     /// The space that the tree needs in ext4.
     pub bytes: u64,
@@ -47,12 +47,12 @@ pub struct Survey {
     remarks: BTreeMap<&'static str, (usize, Vec<String>)>,
 }
 
-impl Survey {
+impl DirectorySurvey {
     /// Walks the tree at the canonical path `root`, without following symbolic links.
-    pub fn of(root: &Path, workspace: &Workspace<'_>) -> Result<Self, SourceError> {
+    pub fn of(root: &Path, workspace: &Workspace<'_>) -> Result<Self, ImportSourceError> {
         if workspace.directory.canonicalize().is_ok_and(|volumes| volumes.starts_with(root)) {
             let hint = "import only the directory with the VM's data".to_owned();
-            return Err(SourceError::Unsupported { what: "a directory that contains this host's volumes", hint });
+            return Err(ImportSourceError::Unsupported { what: "a directory that contains this host's volumes", hint });
         }
 
         let mut walk = Walk { pending: vec![(root.to_owned(), None)], ..Walk::default() };
@@ -62,7 +62,7 @@ impl Survey {
                 Ok(()) => {}
                 // A running program has removed the entry. That changes its directory, so the version still shows it.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && parent_device.is_some() => {}
-                Err(source) => return Err(SourceError::ReadEntry { path, source }),
+                Err(source) => return Err(ImportSourceError::ReadEntry { path, source }),
             }
         }
         Ok(Self { version: walk.version.finalize().into(), ..walk.survey })
@@ -113,7 +113,7 @@ impl Survey {
 /// A survey in progress.
 #[derive(Default)]
 struct Walk {
-    survey: Survey,
+    survey: DirectorySurvey,
     version: blake3::Hasher,
     /// The device and inode of each visited file that has several links.
     linked: HashSet<(u64, u64)>,

@@ -28,7 +28,7 @@ impl Sources {
     }
 
     fn check(&self, name: &str, size_mib: u64) -> Result<u64, String> {
-        check(&self.path(name), Some(size_mib), self.0.path(), &Progress::default())
+        check(&self.path(name), Some(size_mib), self.0.path(), &VolumeProgress::default())
             .map(|contents| contents.bytes / MIB)
             .map_err(|error| error_chain(&error))
     }
@@ -49,7 +49,7 @@ fn every_format_yields_the_same_disk() {
     ] {
         sources.run(convert);
         let (disk, _) =
-            unpack(&sources.path("source"), &Workspace::new(sources.0.path(), &Progress::default())).unwrap();
+            unpack(&sources.path("source"), &Workspace::new(sources.0.path(), &VolumeProgress::default())).unwrap();
         assert!(read_at(&disk, 0, 8 << 20).unwrap() == expected, "{convert}");
     }
 }

@@ -1,7 +1,7 @@
 use super::*;
 use crate::account::AccountIds;
 use crate::volumes::staging::Staged;
-use crate::volumes::watch::{Event, Fork};
+use crate::volumes::watch::{Fork, WatchEvent};
 
 const ASIDE: &str = "db-0.given-up-1";
 
@@ -30,7 +30,7 @@ impl Host {
         Self { directory, volumes, note }
     }
 
-    fn with_copy(reason: Reason) -> Self {
+    fn with_copy(reason: SetAsideReason) -> Self {
         let host = Self::new();
         let images = host.directory.path().join("images");
         fs::create_dir(&images).unwrap();
@@ -40,12 +40,12 @@ impl Host {
         host
     }
 
-    fn reasons(&self) -> Vec<Reason> {
+    fn reasons(&self) -> Vec<SetAsideReason> {
         self.volumes.set_aside_directories().into_values().map(|found| found.reason).collect()
     }
 
     /// Restores an earlier state of the same volume, and returns the reason of its fork.
-    fn restore(&self) -> Option<Reason> {
+    fn restore(&self) -> Option<SetAsideReason> {
         let staged = Staged::create(&self.volumes, &db(), &owner()).unwrap();
         let image = staged.path().join("data.img");
         fs::write(&image, "restored").unwrap();
@@ -57,13 +57,16 @@ impl Host {
 
 #[test]
 fn each_way_of_setting_volumes_aside_records_its_reason() {
-    let host = Host::with_copy(Reason::CopiesDiffered);
+    let host = Host::with_copy(SetAsideReason::CopiesDiffered);
     host.restore();
     host.volumes.set_aside(&db(), Generation(2)).unwrap();
     fs::create_dir(host.volumes.path("db-0.given-up-4")).unwrap();
-    assert_eq!(host.reasons(), [Reason::CopiesDiffered, Reason::Replaced, Reason::Abandoned, Reason::Unknown]);
+    assert_eq!(
+        host.reasons(),
+        [SetAsideReason::CopiesDiffered, SetAsideReason::Replaced, SetAsideReason::Abandoned, SetAsideReason::Unknown]
+    );
     assert!(host.volumes.set_aside_directories().values().all(|found| found.at > Timestamp(0)));
-    assert_eq!(serde_json::from_str::<Reason>(r#""of-a-newer-release""#).unwrap(), Reason::Unknown);
+    assert_eq!(serde_json::from_str::<SetAsideReason>(r#""of-a-newer-release""#).unwrap(), SetAsideReason::Unknown);
 }
 
 #[test]
@@ -77,12 +80,12 @@ fn a_restore_is_not_taken_for_a_storage_rollback_if_the_guest_ran_after_the_seal
     let on_standby = host.volumes.read_note("db-0").unwrap();
     host.volumes.replace_with_staged(&db()).unwrap().unwrap();
     assert_eq!(on_standby.reason_to_keep(&host.volumes.read_note("db-0").unwrap()), None);
-    assert_eq!(on_standby.reason_to_keep(&host.note), Some(Reason::PrimaryOlder));
+    assert_eq!(on_standby.reason_to_keep(&host.note), Some(SetAsideReason::PrimaryOlder));
 }
 
 #[test]
 fn only_a_set_aside_directory_of_the_instance_can_be_deleted() {
-    let host = Host::with_copy(Reason::FormerStandby);
+    let host = Host::with_copy(SetAsideReason::FormerStandby);
     std::os::unix::fs::symlink("db-0", host.volumes.path("db-0.given-up-2")).unwrap();
     for name in ["db-0", "", "db-0.given-up-1/../db-0", "db-0.given-up-2", "db-0.given-up-3", ".volumes"] {
         let refusal = host.volumes.delete_set_aside(&db(), name);
@@ -98,7 +101,7 @@ fn only_a_set_aside_directory_of_the_instance_can_be_deleted() {
 #[test]
 fn only_an_untouched_earlier_copy_of_the_same_volumes_is_reused() {
     let is_reusable = |change: fn(&mut Host)| {
-        let mut host = Host::with_copy(Reason::FormerStandby);
+        let mut host = Host::with_copy(SetAsideReason::FormerStandby);
         change(&mut host);
         host.volumes.reusable_copy(&db(), &host.note).is_some()
     };
@@ -106,13 +109,13 @@ fn only_an_untouched_earlier_copy_of_the_same_volumes_is_reused() {
     assert!(is_reusable(|host| host.note.since = Generation(3)));
     assert!(!is_reusable(|host| host.note.since = Generation(1)));
     assert!(!is_reusable(|host| host.note = Host::new().note));
-    assert!(!is_reusable(|host| host.note.fork = Some(Fork::new(Reason::PrimaryRestored))));
+    assert!(!is_reusable(|host| host.note.fork = Some(Fork::new(SetAsideReason::PrimaryRestored))));
     assert!(!is_reusable(|host| fs::write(host.volumes.path(ASIDE).join("data.img"), "cut").unwrap()));
     assert!(!is_reusable(|host| fs::write(host.volumes.path(ASIDE).join("notes.txt"), "keep this").unwrap()));
     assert!(!is_reusable(|host| {
         fs::hard_link(host.volumes.path(ASIDE).join("data.img"), host.volumes.path("db-0/other.img")).unwrap();
     }));
-    let host = Host::with_copy(Reason::CopiesDiffered);
+    let host = Host::with_copy(SetAsideReason::CopiesDiffered);
     assert!(host.volumes.reusable_copy(&db(), &host.note).is_none());
 }
 
@@ -121,15 +124,15 @@ fn a_restore_forks_the_volumes_unless_it_sets_intact_ones_aside() {
     assert_eq!(Host::new().restore(), None);
 
     let host = Host::new();
-    host.volumes.watch_images(&db(), Generation(2), Event::Running).unwrap();
+    host.volumes.watch_images(&db(), Generation(2), WatchEvent::Running).unwrap();
     fs::write(host.volumes.path("db-0/data.img"), "cut").unwrap();
-    assert_eq!(host.restore(), Some(Reason::ImageShortened));
+    assert_eq!(host.restore(), Some(SetAsideReason::ImageShortened));
 
     let host = Host::new();
     fs::remove_file(host.volumes.path("db-0/data.img")).unwrap();
-    assert_eq!(host.restore(), Some(Reason::ImageMissing));
+    assert_eq!(host.restore(), Some(SetAsideReason::ImageMissing));
 
     let host = Host::new();
     fs::remove_dir_all(host.volumes.root()).unwrap();
-    assert_eq!(host.restore(), Some(Reason::PrimaryRestored));
+    assert_eq!(host.restore(), Some(SetAsideReason::PrimaryRestored));
 }

@@ -13,7 +13,7 @@ struct Host {
 }
 
 impl Host {
-    fn after(event: Event) -> Self {
+    fn after(event: WatchEvent) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let volumes = VolumeDir::new(directory.path());
         let image = volumes.path("db-0").join("data.img");
@@ -25,11 +25,11 @@ impl Host {
         host
     }
 
-    fn try_record(&self, event: Event) -> Result<Option<Damage>, VolumesError> {
+    fn try_record(&self, event: WatchEvent) -> Result<Option<Damage>, VolumesError> {
         self.volumes.watch_images(&"db-0".parse().unwrap(), Generation(0), event)
     }
 
-    fn record(&self, event: Event) -> Option<Reason> {
+    fn record(&self, event: WatchEvent) -> Option<SetAsideReason> {
         self.try_record(event).unwrap().map(|damage| damage.reason)
     }
 
@@ -59,15 +59,15 @@ impl Host {
 
 #[test]
 fn a_change_that_no_guest_has_made_forks_the_volumes_before_they_are_used() {
-    let cases: [(Event, Change, Reason); 5] = [
-        (Event::Running, Host::shorten, Reason::ImageShortened),
-        (Event::Running, Host::replace, Reason::ImageReplaced),
-        (Event::Stopped, Host::shorten, Reason::ImageShortened),
-        (Event::Stopped, Host::replace, Reason::ImageEdited),
-        (Event::Stopped, Host::write, Reason::ImageEdited),
+    let cases: [(WatchEvent, Change, SetAsideReason); 5] = [
+        (WatchEvent::Running, Host::shorten, SetAsideReason::ImageShortened),
+        (WatchEvent::Running, Host::replace, SetAsideReason::ImageReplaced),
+        (WatchEvent::Stopped, Host::shorten, SetAsideReason::ImageShortened),
+        (WatchEvent::Stopped, Host::replace, SetAsideReason::ImageEdited),
+        (WatchEvent::Stopped, Host::write, SetAsideReason::ImageEdited),
     ];
     for (state, change, reason) in cases {
-        for usage in [Event::Start, Event::Resync] {
+        for usage in [WatchEvent::Start, WatchEvent::Resync] {
             let host = Host::after(state);
             change(&host);
             assert_eq!(host.record(usage), None);
@@ -82,103 +82,109 @@ fn a_change_that_no_guest_has_made_forks_the_volumes_before_they_are_used() {
 
 #[test]
 fn runners_guests_links_and_a_missing_image_that_returns_cause_no_fork() {
-    let host = Host::after(Event::Running);
+    let host = Host::after(WatchEvent::Running);
     host.write();
-    host.record(Event::Stopped);
+    host.record(WatchEvent::Stopped);
     let away = host.volumes.path("away");
     fs::hard_link(&host.image, &away).unwrap();
     fs::remove_file(&host.image).unwrap();
-    host.record(Event::Stopped);
+    host.record(WatchEvent::Stopped);
     fs::rename(away, &host.image).unwrap();
-    host.record(Event::Start);
+    host.record(WatchEvent::Start);
     host.replace();
-    for event in [Event::Running, Event::Stopped, Event::Unwatched] {
+    for event in [WatchEvent::Running, WatchEvent::Stopped, WatchEvent::Unwatched] {
         assert_eq!(host.record(event), None);
     }
     host.write();
-    host.record(Event::Resync);
+    host.record(WatchEvent::Resync);
     assert_eq!(host.fork(), None);
 }
 
 #[test]
 fn a_rollback_of_the_images_alone_is_an_edit_and_a_power_loss_is_not() {
-    let cases = [(Event::Stopped, 1, true), (Event::Running, 3600, true), (Event::Running, 30, false)];
+    let cases = [(WatchEvent::Stopped, 1, true), (WatchEvent::Running, 3600, true), (WatchEvent::Running, 30, false)];
     for (event, seconds, is_edit) in cases {
         let host = Host::after(event);
         host.volumes.record_checkpoint(&"db-0".parse().unwrap(), Generation(0)).unwrap();
         File::open(&host.image).unwrap().set_modified(SystemTime::now() - Duration::from_secs(seconds)).unwrap();
-        host.record(Event::Start);
-        assert_eq!(host.fork().map(|fork| fork.reason), is_edit.then_some(Reason::ImageEdited), "{event:?} {seconds}");
+        host.record(WatchEvent::Start);
+        assert_eq!(
+            host.fork().map(|fork| fork.reason),
+            is_edit.then_some(SetAsideReason::ImageEdited),
+            "{event:?} {seconds}"
+        );
     }
 }
 
 #[test]
 fn a_long_edit_forks_once_and_the_watch_resumes_with_the_guest() {
-    let host = Host::after(Event::Stopped);
+    let host = Host::after(WatchEvent::Stopped);
     let edit = || {
-        host.record(Event::Stopped);
+        host.record(WatchEvent::Stopped);
         host.write();
-        host.record(Event::Resync);
+        host.record(WatchEvent::Resync);
         host.fork().unwrap()
     };
     let first = edit();
     assert_eq!(edit(), first);
-    host.record(Event::Running);
+    host.record(WatchEvent::Running);
     assert_ne!(edit(), first);
 }
 
 #[test]
 fn an_image_that_is_replaced_under_its_guest_forks_only_when_the_new_file_is_used() {
-    let host = Host::after(Event::Running);
+    let host = Host::after(WatchEvent::Running);
     host.replace();
-    host.record(Event::Running);
-    assert_eq!(host.record(Event::LiveResync), Some(Reason::ImageReplaced));
+    host.record(WatchEvent::Running);
+    assert_eq!(host.record(WatchEvent::LiveResync), Some(SetAsideReason::ImageReplaced));
     assert_eq!(host.fork(), None);
-    host.record(Event::Start);
+    host.record(WatchEvent::Start);
     assert!(host.fork().is_some());
 }
 
 #[test]
 fn a_note_that_cannot_be_written_prevents_only_the_use_of_damaged_images() {
-    let host = Host::after(Event::Stopped);
+    let host = Host::after(WatchEvent::Stopped);
     fs::create_dir(host.volumes.notes_path("db-0.tmp")).unwrap();
-    host.try_record(Event::Start).unwrap();
+    host.try_record(WatchEvent::Start).unwrap();
     host.shorten();
-    assert_eq!(host.record(Event::Stopped), Some(Reason::ImageShortened));
-    for event in [Event::Start, Event::Resync, Event::Difference] {
+    assert_eq!(host.record(WatchEvent::Stopped), Some(SetAsideReason::ImageShortened));
+    for event in [WatchEvent::Start, WatchEvent::Resync, WatchEvent::Difference] {
         host.try_record(event).unwrap_err();
     }
 }
 
 #[test]
 fn an_image_that_is_shortened_after_an_edit_forks_again() {
-    let host = Host::after(Event::Stopped);
+    let host = Host::after(WatchEvent::Stopped);
     host.write();
-    host.record(Event::Resync);
+    host.record(WatchEvent::Resync);
     host.shorten();
-    assert_eq!(host.record(Event::Stopped), Some(Reason::ImageShortened));
-    host.record(Event::Start);
-    assert_eq!(host.fork().unwrap().reason, Reason::ImageShortened);
+    assert_eq!(host.record(WatchEvent::Stopped), Some(SetAsideReason::ImageShortened));
+    host.record(WatchEvent::Start);
+    assert_eq!(host.fork().unwrap().reason, SetAsideReason::ImageShortened);
 }
 
 #[test]
 fn an_image_that_regains_its_size_was_edited_unless_its_guest_was_running() {
-    for (state, reason) in [(Event::Stopped, Reason::ImageEdited), (Event::Running, Reason::ImageShortened)] {
+    for (state, reason) in
+        [(WatchEvent::Stopped, SetAsideReason::ImageEdited), (WatchEvent::Running, SetAsideReason::ImageShortened)]
+    {
         let host = Host::after(state);
         host.shorten();
-        assert_eq!(host.record(state), Some(Reason::ImageShortened));
+        assert_eq!(host.record(state), Some(SetAsideReason::ImageShortened));
         host.write();
-        assert_eq!(host.record(Event::Stopped), Some(reason));
+        assert_eq!(host.record(WatchEvent::Stopped), Some(reason));
     }
 }
 
 #[test]
 fn a_runner_may_replace_an_image_at_a_start_without_a_standby() {
-    let host = Host::after(Event::Running);
+    let host = Host::after(WatchEvent::Running);
     host.volumes
         .prepare(&"db-0".parse().unwrap(), Generation(0), true, &Runner::new(host.volumes.path("runner")))
         .unwrap();
     host.replace();
-    assert_eq!(host.record(Event::Running), None);
+    assert_eq!(host.record(WatchEvent::Running), None);
     assert_eq!(host.fork(), None);
 }

@@ -48,7 +48,7 @@ let mut buried = Generation(0);
                 Event::Pass(ms) => now += ms,
                 Event::Look(is_empty) => {
                     runs &= !is_empty;
-                    if fence.tick(at(now), if runs { SliceState::Running } else { SliceState::Empty }).action == Action::GenerateNonce {
+                    if fence.tick(at(now), if runs { SliceState::Running } else { SliceState::Empty }).action == FenceAction::GenerateNonce {
                         prop_assert!(!runs, "a nonce implies that nothing runs");
                         fence.ready(Ok(Nonce([draws; 16])));
                         draws += 1;

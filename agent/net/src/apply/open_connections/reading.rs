@@ -11,7 +11,7 @@ use blixard_model::manifest::Protocol;
 use serde_json::Value;
 
 use crate::apply::{conntrack, nft, run};
-use crate::plan::ruleset::Table;
+use crate::plan::ruleset::NftTable;
 use crate::plan::services::direct::{CLOSED_FLOW_SECONDS, FLOW_SECONDS};
 
 /// How long a response may follow the client's FIN. Only that FIN of a direct connection passes this host, and conntrack
@@ -20,7 +20,7 @@ const HALF_CLOSED_SECONDS: u64 = 2;
 
 /// A TCP connection that this host translates.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Connection {
+pub struct TranslatedConnection {
     pub client: SocketAddrV4,
     pub address: Ipv4Addr,
     pub replica: Ipv4Addr,
@@ -29,7 +29,7 @@ pub struct Connection {
 #[derive(Default, PartialEq, Eq, Debug)]
 pub struct Reading {
     /// The connections that are not closed, each with the time since its last packet.
-    pub translated: BTreeMap<Connection, Duration>,
+    pub translated: BTreeMap<TranslatedConnection, Duration>,
     /// The replicas with a connection that has just closed, or a UDP flow, which counts until the kernel forgets it.
     pub recently_used: BTreeSet<Ipv4Addr>,
     /// The age of the newest direct connection to each replica.
@@ -51,7 +51,7 @@ impl Reading {
         let mut reading = Self::of_conntrack(&listing, Timeouts::read()?);
 
         if with_direct {
-            for map in nft::objects("map", &format!("list map {} flows", Table::DirectServices))? {
+            for map in nft::objects("map", &format!("list map {} flows", NftTable::DirectServices))? {
                 map["elem"].as_array().into_iter().flatten().for_each(|element| reading.add_direct(element));
             }
         }
@@ -88,8 +88,11 @@ impl Reading {
             (Protocol::Tcp, _) => 0,
         };
         let port = words.iter().find_map(|word| word.strip_prefix("sport="))?.parse().ok()?;
-        let connection =
-            Connection { client: SocketAddrV4::new(flows.client, port), address: *flows.destination.ip(), replica };
+        let connection = TranslatedConnection {
+            client: SocketAddrV4::new(flows.client, port),
+            address: *flows.destination.ip(),
+            replica,
+        };
         self.translated.insert(connection, Duration::from_secs(idle_seconds));
         Some(())
     }

@@ -8,7 +8,7 @@ use blixard_host::net::guests::{Port, Segment};
 use blixard_model::network::Directory;
 use blixard_model::types::BootTime;
 
-use super::Policy;
+use super::SpoofingPolicy;
 
 /// How long an attempt is reported after its last packet, unless the VM stops.
 const MEMORY: Duration = Duration::from_mins(5);
@@ -24,7 +24,7 @@ pub(crate) const fn set_name(forgery: Forgery) -> &'static str {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Record {
+pub struct SpoofingRecord {
     pub tap_index: u32,
     pub forgery: Forgery,
     pub ip: IpAddr,
@@ -33,14 +33,14 @@ pub struct Record {
 /// Adds the `records` to the `known` attempts, and removes those that are over or allowed by now.
 pub fn update(
     known: &mut Vec<SpoofingAttempt>,
-    records: &[Record],
+    records: &[SpoofingRecord],
     directory: &Directory,
     ports: &[Port],
     now: BootTime,
 ) {
     let before = std::mem::take(known);
     for port in ports {
-        let policy = Policy::of(directory, port);
+        let policy = SpoofingPolicy::of(directory, port);
         for forgery in Forgery::ALL {
             let is_of_host = forgery == Forgery::HostAddress;
             let recorded = records.iter().filter(|record| record.tap_index == port.index && record.forgery == forgery);
@@ -48,15 +48,18 @@ pub fn update(
             let latest =
                 recorded.map(|record| (record.ip, now)).min().or(earlier.map(|known| (known.ip, known.seen_at)));
             let Some((ip, seen_at)) = latest else { continue };
-            let is_forged =
-                if is_of_host { directory.protected_addresses().any(|own| own == ip) } else { policy != Policy::Allow };
+            let is_forged = if is_of_host {
+                directory.protected_addresses().any(|own| own == ip)
+            } else {
+                policy != SpoofingPolicy::Allow
+            };
             if is_forged && seen_at.until(now) < MEMORY {
                 known.push(SpoofingAttempt {
                     instance: port.unit.instance.clone(),
                     forgery,
                     ip,
                     lan: if let Segment::Lan(name) = &port.segment { Some(name.clone()) } else { None },
-                    is_dropped: is_of_host || policy == Policy::Drop,
+                    is_dropped: is_of_host || policy == SpoofingPolicy::Drop,
                     tap_index: port.index,
                     seen_at,
                 });
@@ -88,7 +91,7 @@ mod tests {
             login_port: None,
             in_runner: RunnerAddresses::default(),
         };
-        let records = [Record { tap_index: 7, forgery: Forgery::DhcpReply, ip: [10, 0, 0, 9].into() }];
+        let records = [SpoofingRecord { tap_index: 7, forgery: Forgery::DhcpReply, ip: [10, 0, 0, 9].into() }];
         let plain = Directory::default();
         let later = |directory: &Directory, index, age| {
             let mut known = Vec::new();

@@ -2,7 +2,7 @@
 //!
 //! A rule uses no set, because the kernel takes quadratic time to install many. Only first packets pass through rules.
 
-use blixard_model::firewall::{Counter, Policy};
+use blixard_model::firewall::{Counter, FirewallPolicy};
 use blixard_model::manifest::{Direction, Protocol, Rule};
 use blixard_model::types::{AddressSet, IntervalSet, VmName};
 
@@ -13,7 +13,7 @@ pub fn counter_name(vm: &VmName, counter: &Counter) -> String {
     format!("vm-{vm}.{}", counter.id)
 }
 
-pub fn add_counters(table: &mut Ruleset, vm: &VmName, policy: &Policy) {
+pub fn add_counters(table: &mut Ruleset, vm: &VmName, policy: &FirewallPolicy) {
     for (counter, _) in policy.counters() {
         table.counter(counter_name(vm, &counter));
     }
@@ -62,7 +62,7 @@ pub fn chain_name(vm: &VmName, direction: Direction) -> String {
 pub fn add_peer_chains(
     table: &mut Ruleset,
     vm: &VmName,
-    policy: &Policy,
+    policy: &FirewallPolicy,
     direction: Direction,
     fields: &[PeerField],
     verdict: &str,

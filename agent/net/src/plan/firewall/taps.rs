@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 
 use blixard_host::net::guests::{Port, Segment};
-use blixard_model::firewall::Policy;
+use blixard_model::firewall::FirewallPolicy;
 use blixard_model::manifest::Direction::{self, Inbound, Outbound};
 use blixard_model::network::Directory;
 use blixard_model::types::{AddressSet, Hash, Interval, VmName};
 
 use super::rules::{self, PeerField};
 use super::shared_chains;
-use crate::facts::Facts;
+use crate::facts::NetworkFacts;
 use crate::plan::ruleset::{Ruleset, braced, each};
 
 /// The UDP flows that a host tracks for each VM, direction and IP version.
@@ -29,7 +29,7 @@ const fn peer_fields(direction: Direction) -> [PeerField; 2] {
     [PeerField { family: "ip", expression: four }, PeerField { family: "ip6", expression: six }]
 }
 
-pub fn ruleset(directory: &Directory, facts: &Facts, ports: &[Port]) -> Ruleset {
+pub fn ruleset(directory: &Directory, facts: &NetworkFacts, ports: &[Port]) -> Ruleset {
     let mut table = Ruleset::default();
     let firewalls = &directory.firewalls;
     let filtered: Vec<_> =
@@ -67,7 +67,7 @@ pub fn ruleset(directory: &Directory, facts: &Facts, ports: &[Port]) -> Ruleset 
 ///
 /// A response neither opens nor renews a flow, or that would outlast its rule. Requests of a known flow skip the rules. The
 /// name of their set changes with these, which empties it.
-fn add_vm_chains(table: &mut Ruleset, vm: &VmName, policy: &Policy, direction: Direction, hosts: &AddressSet) {
+fn add_vm_chains(table: &mut Ruleset, vm: &VmName, policy: &FirewallPolicy, direction: Direction, hosts: &AddressSet) {
     let own = format!("vm-{vm}.{direction}");
     let (first, last) = if policy.rules.contains_key(&direction) {
         ("jump evasive", add_filter(table, vm, policy, direction, hosts))
@@ -104,7 +104,13 @@ fn add_vm_chains(table: &mut Ruleset, vm: &VmName, policy: &Policy, direction: D
 }
 
 /// Adds the chains of the declared rules, and returns the rules that lead there. The tap's chain has the final drop.
-fn add_filter(table: &mut Ruleset, vm: &VmName, policy: &Policy, direction: Direction, hosts: &AddressSet) -> String {
+fn add_filter(
+    table: &mut Ruleset,
+    vm: &VmName,
+    policy: &FirewallPolicy,
+    direction: Direction,
+    hosts: &AddressSet,
+) -> String {
     let fields = peer_fields(direction);
     let open = format!("jump vm-{vm}.{direction}.open");
     let new = format!("goto vm-{vm}.{direction}.new");
@@ -141,7 +147,7 @@ fn add_filter(table: &mut Ruleset, vm: &VmName, policy: &Policy, direction: Dire
     lines.join("\n")
 }
 
-fn of_tap(directory: &Directory, port: &Port, policy: &Policy, direction: Direction) -> String {
+fn of_tap(directory: &Directory, port: &Port, policy: &FirewallPolicy, direction: Direction) -> String {
     let vm = &port.unit.instance.vm;
     let is_filtered = policy.rules.contains_key(&direction);
     let is_router = directory.routers.contains(vm);
@@ -179,7 +185,7 @@ fn of_tap(directory: &Directory, port: &Port, policy: &Policy, direction: Direct
 
 /// Returns whether anti-spoofing could accept an IPv6 address that the guest chooses. If not, it must not get one, because
 /// it would prefer that address and wait for timeouts.
-fn may_autoconfigure(port: &Port, policy: &Policy) -> bool {
+fn may_autoconfigure(port: &Port, policy: &FirewallPolicy) -> bool {
     let declared = &policy.declared_addresses;
     (port.ips.is_empty() && declared.is_empty()) || declared.intervals().any(|interval| interval.0.is_ipv6())
 }

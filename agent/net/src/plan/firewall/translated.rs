@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use blixard_model::firewall::{FirewallDirectory, Policy};
+use blixard_model::firewall::{FirewallDirectory, FirewallPolicy};
 use blixard_model::manifest::Direction::Inbound;
 use blixard_model::types::{AddressSet, Interval, NetworkName, VmName};
 
@@ -16,7 +16,11 @@ use crate::plan::services::sources::Sources;
 const CLIENT: PeerField = PeerField { family: "ip", expression: "ct original ip saddr" };
 
 /// Returns the rules for the time in which the services change. They keep the checks that only `previous` has.
-pub fn transitional(previous: &BTreeMap<VmName, Policy>, directory: &FirewallDirectory, sources: &Sources) -> Ruleset {
+pub fn transitional(
+    previous: &BTreeMap<VmName, FirewallPolicy>,
+    directory: &FirewallDirectory,
+    sources: &Sources,
+) -> Ruleset {
     let mut both = directory.clone();
     for (vm, before) in previous {
         if both.policies.get(vm).is_none_or(|policy| policy.translated.is_empty()) {
@@ -66,7 +70,7 @@ pub fn ruleset(directory: &FirewallDirectory, sources: &Sources) -> Ruleset {
 
 /// Returns `policy` with rules that treat this host's floating addresses like its own. Only its programs can have them
 /// as their source here: the kernel discards such packets from other machines, and a guest still has its private one.
-fn with_holder_as_host(policy: &Policy, sources: &Sources) -> Policy {
+fn with_holder_as_host(policy: &FirewallPolicy, sources: &Sources) -> FirewallPolicy {
     let mut policy = policy.clone();
     for rule in policy.rules.get_mut(&Inbound).into_iter().flatten() {
         for (&floating, &own) in &sources.host_addresses {

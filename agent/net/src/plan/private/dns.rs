@@ -9,7 +9,7 @@ use blixard_model::manifest::PrivateNetwork;
 use blixard_model::network::{Directory, Network};
 use blixard_model::types::{InstanceId, NetworkName};
 
-use crate::facts::Facts;
+use crate::facts::NetworkFacts;
 use crate::plan::ruleset::each;
 
 /// The gateways' port 53 is redirected here, so that the host's own DNS server can listen on all addresses.
@@ -49,7 +49,7 @@ pub struct DnsFailure {
 }
 
 impl DnsPlan {
-    pub(crate) fn new(directory: &Directory, facts: &Facts, ports: &[Port]) -> Self {
+    pub(crate) fn new(directory: &Directory, facts: &NetworkFacts, ports: &[Port]) -> Self {
         let zones = directory.networks.iter().filter_map(|(name, network)| {
             let bridge = name.bridge();
             facts.links.addresses_of(&bridge).find(|own| own.ip == network.settings.subnet.gateway())?;

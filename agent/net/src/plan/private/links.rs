@@ -9,7 +9,7 @@ use blixard_model::network::{Directory, VXLAN_OVERHEAD, VXLAN_PORT};
 use blixard_model::types::{HostSlot, NetworkName, Subnet};
 use ipnet::Ipv4Net;
 
-use crate::facts::links::{Links, TUNNEL, has_private_name};
+use crate::facts::links::{NetworkLinks, TUNNEL, has_private_name};
 use crate::plan::ruleset::each;
 
 pub(crate) fn vxlan(subnet: Subnet) -> String {
@@ -30,7 +30,7 @@ pub struct LinkChanges {
 }
 
 impl LinkChanges {
-    pub(crate) fn new(directory: &Directory, links: &Links) -> Self {
+    pub(crate) fn new(directory: &Directory, links: &NetworkLinks) -> Self {
         let mut changes = Self::default();
         let mut wanted = Vec::new();
         if let Some((slot, largest_mtu)) = directory.slot.zip(directory.largest_mtu()) {
@@ -101,7 +101,7 @@ fn of_network(directory: &Directory, name: &NetworkName, slot: HostSlot) -> [Wan
 
 impl WantedLink {
     /// Returns the commands that create or correct the link.
-    fn commands(&self, links: &Links) -> String {
+    fn commands(&self, links: &NetworkLinks) -> String {
         let Self { name, kind, mtu, .. } = self;
         let mac = self.mac.as_ref().map_or_default(|mac| format!(" address {mac}"));
         let master = self.master.as_ref().map_or_default(|bridge| format!(" master {bridge}"));
@@ -135,7 +135,7 @@ impl WantedLink {
     }
 
     /// Returns the command that restores the route to the link's subnet, if another program has removed it.
-    fn missing_route(&self, links: &Links) -> Option<String> {
+    fn missing_route(&self, links: &NetworkLinks) -> Option<String> {
         let (ip, prefix) = self.addresses.first()?;
         let subnet = Ipv4Net::new_assert(*ip, *prefix).trunc();
         let exists =
@@ -143,7 +143,7 @@ impl WantedLink {
         (!exists).then(|| format!("route append {subnet} dev {} proto kernel src {ip}\n", self.name))
     }
 
-    fn is_configured(&self, links: &Links) -> bool {
+    fn is_configured(&self, links: &NetworkLinks) -> bool {
         let Some(link) = links.by_name.get(&self.name) else { return false };
         link.group == GROUP
             && link.is_up

@@ -10,7 +10,7 @@ use blixard_model::network::Directory;
 use blixard_model::service::Backends;
 
 use super::COUNTER_PREFIX;
-use crate::facts::links::Links;
+use crate::facts::links::NetworkLinks;
 use crate::plan::ruleset::{Ruleset, braced};
 
 /// How long `flows` keeps a connection from its start.
@@ -22,7 +22,7 @@ const FLOW: &str = "ip saddr . tcp sport . ip daddr . tcp dport";
 const SYN: &str = "tcp flags & (syn | ack) == syn";
 const CLOSING: &str = "tcp flags & (fin | rst)";
 
-pub fn ruleset(directory: &Directory, links: &Links) -> Ruleset {
+pub fn ruleset(directory: &Directory, links: &NetworkLinks) -> Ruleset {
     let mut table = Ruleset::default();
     let timeout = format!("{}d", FLOW_SECONDS / (24 * 3600));
     table.dynamic_set("flows", "ipv4_addr . inet_service . ipv4_addr . inet_service : ipv4_addr", &timeout, 262_144);

@@ -8,18 +8,18 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use blixard_model::network::Directory;
-use blixard_model::service::{Backends, Departure};
+use blixard_model::service::{Backends, ServiceDeparture};
 use blixard_model::types::Attempt;
 
-use crate::facts::Facts;
+use crate::facts::NetworkFacts;
 
 /// The longest time for which a holder keeps new clients waiting.
 pub const MAX_CLOSING_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Leaving {
-    pub replicas: BTreeMap<Departure, LeavingReplica>,
-    pub handovers: BTreeMap<Ipv4Addr, Handover>,
+    pub replicas: BTreeMap<ServiceDeparture, LeavingReplica>,
+    pub handovers: BTreeMap<Ipv4Addr, AddressHandover>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,17 +33,17 @@ pub struct LeavingReplica {
 
 /// A floating address that this host still has, and must release.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Handover {
+pub struct AddressHandover {
     pub attempt: Attempt,
     /// The replicas that may still complete a request through this host, each with its timeout.
     pub replicas: BTreeMap<Ipv4Addr, Duration>,
     /// Those of them that belong to the VM that the address follows.
     pub followed: BTreeSet<Ipv4Addr>,
-    pub phase: Phase,
+    pub phase: LeavePhase,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Phase {
+pub enum LeavePhase {
     /// New TCP connections wait.
     #[default]
     Closing,
@@ -54,13 +54,13 @@ pub enum Phase {
 
 /// How far the waits have come.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Progress {
-    pub finished: BTreeSet<Departure>,
-    pub phases: BTreeMap<Attempt, Phase>,
+pub struct LeaveProgress {
+    pub finished: BTreeSet<ServiceDeparture>,
+    pub phases: BTreeMap<Attempt, LeavePhase>,
 }
 
 impl Leaving {
-    pub(super) fn new(directory: &Directory, facts: &Facts, progress: &Progress) -> Self {
+    pub(super) fn new(directory: &Directory, facts: &NetworkFacts, progress: &LeaveProgress) -> Self {
         let mut leaving = Self::default();
         for departure in &directory.services.departures {
             let Some(service) = directory.services.by_vm.get(&departure.instance.vm) else { continue };
@@ -82,8 +82,12 @@ impl Leaving {
             // A handover renews its address. One that is gone may already be on another host, and must never return.
             if holder.is_releasing && facts.links.has_floating(address) {
                 let phase = progress.phases.get(&holder.attempt).copied().unwrap_or_default();
-                let mut handover =
-                    Handover { attempt: holder.attempt, replicas: BTreeMap::new(), followed: BTreeSet::new(), phase };
+                let mut handover = AddressHandover {
+                    attempt: holder.attempt,
+                    replicas: BTreeMap::new(),
+                    followed: BTreeSet::new(),
+                    phase,
+                };
                 handover.add_replicas(address, directory, facts, &unfinished);
                 if !handover.replicas.is_empty() {
                     leaving.handovers.insert(address, handover);
@@ -95,23 +99,23 @@ impl Leaving {
 
     /// Returns the addresses that accept no new TCP connection.
     pub(super) fn closed_addresses(&self) -> impl Iterator<Item = Ipv4Addr> {
-        self.handovers.iter().filter(|(_, handover)| handover.phase != Phase::Serving).map(|(address, _)| *address)
+        self.handovers.iter().filter(|(_, handover)| handover.phase != LeavePhase::Serving).map(|(address, _)| *address)
     }
 
     /// Returns the replicas that still get the new connections to `address`, ready or not.
     pub(super) fn serving(&self, address: Ipv4Addr) -> Option<&BTreeSet<Ipv4Addr>> {
         let handover = self.handovers.get(&address)?;
-        (handover.phase == Phase::Serving).then_some(&handover.followed)
+        (handover.phase == LeavePhase::Serving).then_some(&handover.followed)
     }
 }
 
-impl Handover {
+impl AddressHandover {
     /// Adds the replicas whose connections delay the release of `address`.
     fn add_replicas(
         &mut self,
         address: Ipv4Addr,
         directory: &Directory,
-        facts: &Facts,
+        facts: &NetworkFacts,
         unfinished: &BTreeSet<Ipv4Addr>,
     ) {
         for service in directory.services.by_vm.values() {

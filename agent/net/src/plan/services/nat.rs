@@ -10,7 +10,7 @@ use blixard_model::network::Directory;
 use blixard_model::types::NetworkName;
 
 use super::return_routes::ReturnRoutes;
-use super::{COUNTER_PREFIX, Entry, Frontend, ServicePlan};
+use super::{COUNTER_PREFIX, Frontend, ServiceEntry, ServicePlan};
 use crate::plan::ruleset::{Ruleset, braced, each};
 
 /// The first translation of a connection is final, so these rules precede Docker's, which have -100.
@@ -75,16 +75,16 @@ impl FrontendRules {
         let mut rules = Self::default();
         for frontend in frontends {
             match frontend.entry {
-                Entry::Internal(ip) => {
+                ServiceEntry::Internal(ip) => {
                     rules.internal.push(format!("ip daddr {ip} {}", translate(frontend, &frontend.targets)));
                 }
-                Entry::Published(port @ PublishedPort { address: Some(ip), .. }) => {
+                ServiceEntry::Published(port @ PublishedPort { address: Some(ip), .. }) => {
                     rules.floating_addresses.insert(ip);
                     for rule in of_published(frontend, port) {
                         rules.on_floating.push(format!("ip daddr {ip} {rule}"));
                     }
                 }
-                Entry::Published(port) => rules.on_hosts.extend(of_published(frontend, port)),
+                ServiceEntry::Published(port) => rules.on_hosts.extend(of_published(frontend, port)),
             }
         }
 
@@ -166,7 +166,7 @@ fn translate(Frontend { vm, entry, .. }: &Frontend, targets: &[Ipv4Addr]) -> Str
         return "goto refuse".to_owned();
     };
     let port = match entry {
-        Entry::Published(PublishedPort { guest_port, last_port: None, .. }) => format!(" : {guest_port}"),
+        ServiceEntry::Published(PublishedPort { guest_port, last_port: None, .. }) => format!(" : {guest_port}"),
         _ => String::new(),
     };
     format!("counter name \"{COUNTER_PREFIX}{vm}\" dnat to numgen inc mod {} map {numbered}{port}", targets.len())

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use super::{Entry, Frontend};
-use crate::facts::Facts;
+use super::{Frontend, ServiceEntry};
+use crate::facts::NetworkFacts;
 use crate::facts::routing_rules::{RoutingRule, Selector};
 
 /// The upper half of every mark. No routing rule for another mark is removed.
@@ -23,8 +23,8 @@ pub struct ReturnRoutes {
 }
 
 impl ReturnRoutes {
-    pub(super) fn new(frontends: &[Frontend], facts: &Facts) -> Self {
-        let publishes = frontends.iter().any(|frontend| matches!(frontend.entry, Entry::Published(_)));
+    pub(super) fn new(frontends: &[Frontend], facts: &NetworkFacts) -> Self {
+        let publishes = frontends.iter().any(|frontend| matches!(frontend.entry, ServiceEntry::Published(_)));
         let addresses = facts.links.addresses.iter().filter(|own| publishes && !facts.links.is_private(&own.link));
         let mut marks = BTreeMap::new();
         let mut wanted = Vec::new();

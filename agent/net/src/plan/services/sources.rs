@@ -11,7 +11,7 @@ use blixard_model::network::Directory;
 use blixard_model::types::NetworkName;
 
 use super::floating_link;
-use crate::facts::Facts;
+use crate::facts::NetworkFacts;
 use crate::plan::ruleset::{Ruleset, braced, each};
 
 const BEFORE_MASQUERADE: &str = "nat hook postrouting priority 99";
@@ -40,7 +40,7 @@ struct Outbound {
 
 impl Outbound {
     /// Returns how this host sends the packets of a VM whose outbound address is `ip`.
-    fn new(ip: Ipv4Addr, directory: &Directory, facts: &Facts) -> Self {
+    fn new(ip: Ipv4Addr, directory: &Directory, facts: &NetworkFacts) -> Self {
         let is_held = directory.services.holdings.get(&ip).is_some_and(|holder| !holder.is_releasing);
         let link = floating_link(facts, ip);
         let address = if is_held && link.is_some() { Some(ip) } else { None };
@@ -55,7 +55,7 @@ impl Outbound {
 }
 
 impl Sources {
-    pub(super) fn new(directory: &Directory, facts: &Facts) -> Self {
+    pub(super) fn new(directory: &Directory, facts: &NetworkFacts) -> Self {
         let mut sources = Self::default();
         for service in directory.services.by_vm.values() {
             let replicas = service.replicas.iter().map(|replica| replica.ip);

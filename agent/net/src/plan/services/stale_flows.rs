@@ -9,8 +9,8 @@ use blixard_model::manifest::Protocol;
 use blixard_model::types::Subnet;
 
 use super::sources::Sources;
-use super::{Entry, Frontend};
-use crate::plan::Plan;
+use super::{Frontend, ServiceEntry};
+use crate::plan::NetworkPlan;
 
 /// The flows of one client with the same translation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -35,7 +35,7 @@ pub struct Translations {
 }
 
 impl Translations {
-    pub fn of(Plan { directory, services, .. }: &Plan) -> Self {
+    pub fn of(NetworkPlan { directory, services, .. }: &NetworkPlan) -> Self {
         let leaving = services.leaving.replicas.values().map(|replica| (replica.ip, replica.timeout));
         Self {
             frontends: services.frontends.clone(),
@@ -97,8 +97,8 @@ impl Translations {
     fn guest_port(&self, frontend: &Frontend, Flows { protocol, destination, .. }: Flows) -> Option<u16> {
         let ip = *destination.ip();
         match frontend.entry {
-            Entry::Internal(own) => (own == ip).then_some(destination.port()),
-            Entry::Published(port) => {
+            ServiceEntry::Internal(own) => (own == ip).then_some(destination.port()),
+            ServiceEntry::Published(port) => {
                 let listeners = [destination, SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, destination.port())];
                 let is_displaced = listeners.iter().any(|listener| frontend.displaced.contains(listener));
                 let is_on_hosts = self.hosts.contains(&ip.into()) && !is_displaced;

@@ -5,29 +5,29 @@ use std::io;
 use std::path::Path;
 
 use blixard_host::backup::capture::Capture;
-use blixard_host::backup::catalog::{Backup, BackupMetadata, Catalog, Entry};
+use blixard_host::backup::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry};
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::snapshot_index::Located;
-use blixard_host::backup::targets::Store;
+use blixard_host::backup::targets::BackupStore;
 use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::volumes::checksum::Checksum;
-use blixard_host::volumes::copy::{self, Disk};
-use blixard_host::volumes::progress::Progress;
+use blixard_host::volumes::copy::{self, ReadableDisk};
+use blixard_host::volumes::progress::VolumeProgress;
 use blixard_proto::api as proto;
 use blixard_sys::ErrorText;
 
-use crate::cluster::Cluster;
-use crate::job::Job;
+use crate::cluster::BlockingClient;
+use crate::job::VolumeJobRun;
 
 /// Changes apply to this host's snapshots only.
 pub struct AllSnapshots<'a> {
-    job: &'a Job,
+    job: &'a VolumeJobRun,
     own: DirectoryStore,
     located: Vec<Located>,
 }
 
 impl<'a> AllSnapshots<'a> {
-    pub fn new(job: &'a Job, located: Vec<Located>) -> Self {
+    pub fn new(job: &'a VolumeJobRun, located: Vec<Located>) -> Self {
         Self { job, own: DirectoryStore::snapshots(&job.volumes, &job.source), located }
     }
 
@@ -46,7 +46,7 @@ impl<'a> AllSnapshots<'a> {
     }
 }
 
-impl Store for AllSnapshots<'_> {
+impl BackupStore for AllSnapshots<'_> {
     fn local_path(&self) -> Option<&Path> {
         self.own.local_path()
     }
@@ -60,12 +60,12 @@ impl Store for AllSnapshots<'_> {
         self.own.location_of(self.find(name).map_or(name, |found| &found.stored.name))
     }
 
-    fn catalog(&self, _: &Progress) -> Result<Catalog, OperationError> {
+    fn catalog(&self, _: &VolumeProgress) -> Result<Catalog, OperationError> {
         let entries = self.located.iter().map(|found| found.entry.clone()).collect();
         Ok(Catalog::new(self.location(), format!("snapshot of {}", self.job.source), entries))
     }
 
-    fn open_for_writing(&mut self, progress: &Progress) -> Result<Catalog, OperationError> {
+    fn open_for_writing(&mut self, progress: &VolumeProgress) -> Result<Catalog, OperationError> {
         self.own.open_for_writing(progress)
     }
 
@@ -78,7 +78,7 @@ impl Store for AllSnapshots<'_> {
         name: &str,
         metadata: BackupMetadata,
         capture: &mut Capture<'_>,
-        progress: &Progress,
+        progress: &VolumeProgress,
     ) -> Result<BackupMetadata, OperationError> {
         self.own.write(name, metadata, capture, progress)
     }
@@ -101,7 +101,7 @@ impl Store for AllSnapshots<'_> {
         snapshot: Backup<'_>,
         image: &str,
         target: Option<&File>,
-        progress: &Progress,
+        progress: &VolumeProgress,
     ) -> Result<Option<Checksum>, OperationError> {
         if let Some(own) = self.as_own(snapshot) {
             return self.own.read(own, image, target, progress);
@@ -135,18 +135,22 @@ impl Store for AllSnapshots<'_> {
         Ok(Some(checksum))
     }
 
-    fn open_in_place(&self, snapshot: Backup<'_>, image: &str) -> Result<Option<Box<dyn Disk + Send>>, OperationError> {
+    fn open_in_place(
+        &self,
+        snapshot: Backup<'_>,
+        image: &str,
+    ) -> Result<Option<Box<dyn ReadableDisk + Send>>, OperationError> {
         self.as_own(snapshot).map_or(Ok(None), |own| self.own.open_in_place(own, image))
     }
 
-    fn remove(&mut self, entries: &[&Entry], progress: &Progress) -> Result<(), OperationError> {
+    fn remove(&mut self, entries: &[&CatalogEntry], progress: &VolumeProgress) -> Result<(), OperationError> {
         self.own.remove(entries, progress)
     }
 }
 
 /// An image of another host's snapshot, which is read in chunks from its start to its end.
 struct RemoteImage<'a> {
-    cluster: &'a Cluster,
+    cluster: &'a BlockingClient,
     request: proto::ReadSnapshotRequest,
     bytes: u64,
     /// The response to `request`.
@@ -170,7 +174,7 @@ impl RemoteImage<'_> {
     }
 }
 
-impl Disk for RemoteImage<'_> {
+impl ReadableDisk for RemoteImage<'_> {
     fn bytes(&self) -> u64 {
         self.bytes
     }

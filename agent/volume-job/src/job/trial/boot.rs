@@ -8,8 +8,8 @@ use blixard_host::files::space::{Space, ensure_free};
 use blixard_host::guest::saved_files;
 use blixard_host::inventory;
 use blixard_host::trial::view::View;
-use blixard_host::trial::{Failure, Report, Symptom, Test, Trial, TrialDir};
-use blixard_host::volumes::progress::Step;
+use blixard_host::trial::{SandboxReport, Symptom, Test, Trial, TrialDir, TrialFailure};
+use blixard_host::volumes::progress::VolumeStep;
 use blixard_model::command::SavedFiles;
 use blixard_model::types::ExitCause;
 use blixard_proto::api::TrialStatus;
@@ -18,8 +18,8 @@ use blixard_sys::duration::age;
 
 use super::BootSpec;
 use super::verdict::{Boot, boot_result};
-use crate::error::{CopyError, JobError};
-use crate::job::{Job, POLL_INTERVAL};
+use crate::error::{JobError, TestCopyError};
+use crate::job::{POLL_INTERVAL, VolumeJobRun};
 
 /// The limits of the space that a copy leaves free, which is otherwise a twentieth of the file system. It must last the
 /// original until the next poll, and until the copy's files are deleted.
@@ -40,7 +40,7 @@ impl DiskReserve {
 
 /// One boot among those of a job.
 #[derive(Default)]
-pub struct Stage {
+pub struct BootStage {
     /// What the user is told.
     pub step: &'static str,
     pub test: Option<Test>,
@@ -48,13 +48,13 @@ pub struct Stage {
     pub saved_files: Option<SavedFiles>,
 }
 
-impl Stage {
+impl BootStage {
     pub fn excusing(step: &'static str, excused_units: BTreeSet<String>) -> Self {
         Self { step, test: Some(Test { excused_units, ..Test::default() }), saved_files: None }
     }
 }
 
-impl Job {
+impl VolumeJobRun {
     pub(super) fn disk_reserve(&self) -> Result<DiskReserve, JobError> {
         let root = self.volumes.root();
         let space = Space::of(root).map_err(|source| OperationError::Read { path: root.to_owned(), source })?;
@@ -68,14 +68,14 @@ impl Job {
         ensure_free(root, 2 * self.disk_reserve()?.bytes).map_err(OperationError::from)?;
         match inventory::usage(root).map(|usage| usage.free_memory_bytes >> 20) {
             Ok(available_mib) if available_mib < boot_spec.memory_mib => {
-                Err(CopyError::NoMemory { needed_mib: boot_spec.memory_mib, available_mib }.into())
+                Err(TestCopyError::NoMemory { needed_mib: boot_spec.memory_mib, available_mib }.into())
             }
             _ => Ok(()),
         }
     }
 
     /// Boots a copy, and returns whether it has become ready and stayed so. The copy is then deleted.
-    pub(super) fn test(&self, boot_spec: &BootSpec, view: &View, stage: Stage) -> Boot {
+    pub(super) fn test(&self, boot_spec: &BootSpec, view: &View, stage: BootStage) -> Boot {
         let directory = self.trial_dir();
         let trial = self.start_copy(&directory, boot_spec, view, stage)?;
         self.await_verdict(&trial, view)
@@ -101,8 +101,8 @@ impl Job {
         trial.request_shutdown();
         loop {
             match self.next_report(trial, view)? {
-                Some(Report::Exited(Failure { symptom, .. })) => return Ok(unclean_exit(symptom)),
-                Some(Report::NotShutDown(cause)) => return Ok(Some(cause)),
+                Some(SandboxReport::Exited(TrialFailure { symptom, .. })) => return Ok(unclean_exit(symptom)),
+                Some(SandboxReport::NotShutDown(cause)) => return Ok(Some(cause)),
                 _ => {}
             }
         }
@@ -111,19 +111,19 @@ impl Job {
     /// Boots a copy, and returns why it has ended.
     pub(super) fn keep_running(&self, boot_spec: &BootSpec, view: &View, timeout: Duration) -> JobError {
         let directory = self.trial_dir();
-        let trial = match self.start_copy(&directory, boot_spec, view, Stage::default()) {
+        let trial = match self.start_copy(&directory, boot_spec, view, BootStage::default()) {
             Ok(trial) => trial,
             Err(error) => return error,
         };
         let began = Instant::now();
         while began.elapsed() < timeout {
             match self.next_report(&trial, view) {
-                Ok(Some(Report::Exited(failure))) => return CopyError::Exited(failure.reason).into(),
+                Ok(Some(SandboxReport::Exited(failure))) => return TestCopyError::Exited(failure.reason).into(),
                 Ok(_) => {}
                 Err(error) => return error,
             }
         }
-        CopyError::TimedOut(age(timeout.as_secs() * 1000)).into()
+        TestCopyError::TimedOut(age(timeout.as_secs() * 1000)).into()
     }
 
     pub(super) fn start_copy<'a>(
@@ -131,10 +131,10 @@ impl Job {
         directory: &'a TrialDir,
         boot_spec: &BootSpec,
         view: &View,
-        Stage { step, test, saved_files }: Stage,
+        BootStage { step, test, saved_files }: BootStage,
     ) -> Result<Trial<'a>, JobError> {
         self.progress.check().map_err(OperationError::from)?;
-        self.progress.begin(Step::Starting, 0);
+        self.progress.begin(VolumeStep::Starting, 0);
         let readiness = Readiness::Starting.to_string();
         self.update_status(|status| *status = TrialStatus { readiness, step: step.to_owned(), ..<_>::default() })?;
 
@@ -143,7 +143,8 @@ impl Job {
             self.warn("the copy has no saved files, because this host has none of the original".to_owned());
         }
         let account = self.config.vm_account();
-        Ok(Trial::start(directory, &boot_spec.system, view, &account, saved_files, test).map_err(CopyError::from)?)
+        Ok(Trial::start(directory, &boot_spec.system, view, &account, saved_files, test)
+            .map_err(TestCopyError::from)?)
     }
 
     /// Returns the original's latest saved files, or else those that it has started with.
@@ -153,20 +154,26 @@ impl Job {
     }
 
     /// Waits briefly for a report, and publishes it. Fails if the copy must end.
-    fn next_report(&self, trial: &Trial<'_>, view: &View) -> Result<Option<Report>, JobError> {
+    fn next_report(&self, trial: &Trial<'_>, view: &View) -> Result<Option<SandboxReport>, JobError> {
         let report = trial.next_report(POLL_INTERVAL);
         // These come first, because each of them may be what has made the guest fail.
         self.progress.check().map_err(OperationError::from)?;
         if !self.disk_reserve()?.is_intact {
-            return Err(CopyError::DiskFull.into());
+            return Err(TestCopyError::DiskFull.into());
         }
-        view.check().map_err(CopyError::from)?;
-        let Some(report) = report.map_err(CopyError::from)? else { return Ok(None) };
-        if let Report::Aborted(reason) = report {
+        view.check().map_err(TestCopyError::from)?;
+        let Some(report) = report.map_err(TestCopyError::from)? else { return Ok(None) };
+        if let SandboxReport::Aborted(reason) = report {
             return Err(JobError::Aborted(reason));
         }
-        if matches!(report, Report::Ready | Report::ReadyDespite(_) | Report::Unchecked | Report::Unready(_)) {
-            self.progress.begin(Step::Running, 0);
+        if matches!(
+            report,
+            SandboxReport::Ready
+                | SandboxReport::ReadyDespite(_)
+                | SandboxReport::Unchecked
+                | SandboxReport::Unready(_)
+        ) {
+            self.progress.begin(VolumeStep::Running, 0);
         }
         self.update_status(|status| show(report.clone(), status))?;
         Ok(Some(report))
@@ -183,26 +190,26 @@ const fn unclean_exit(symptom: Symptom) -> Option<ExitCause> {
     }
 }
 
-fn show(report: Report, status: &mut TrialStatus) {
+fn show(report: SandboxReport, status: &mut TrialStatus) {
     match report {
-        Report::Started { has_network } => {
+        SandboxReport::Started { has_network } => {
             status.is_running = true;
             status.has_network = has_network;
         }
-        Report::Listening => status.has_ssh = true,
-        Report::Waiting(reason) => status.reason = reason,
-        Report::Ready | Report::ReadyDespite(_) => status.readiness = Readiness::Ready.to_string(),
-        Report::Unchecked => status.readiness = Readiness::Unchecked.to_string(),
-        Report::Unready(Failure { reason, log, .. }) => {
+        SandboxReport::Listening => status.has_ssh = true,
+        SandboxReport::Waiting(reason) => status.reason = reason,
+        SandboxReport::Ready | SandboxReport::ReadyDespite(_) => status.readiness = Readiness::Ready.to_string(),
+        SandboxReport::Unchecked => status.readiness = Readiness::Unchecked.to_string(),
+        SandboxReport::Unready(TrialFailure { reason, log, .. }) => {
             status.readiness = Readiness::Unready.to_string();
             status.reason = reason;
             status.log = log;
         }
-        Report::Exited(Failure { log, .. }) => {
+        SandboxReport::Exited(TrialFailure { log, .. }) => {
             status.is_running = false;
             status.log = log;
         }
-        Report::NotShutDown(_) | Report::Aborted(_) => status.is_running = false,
+        SandboxReport::NotShutDown(_) | SandboxReport::Aborted(_) => status.is_running = false,
     }
 }
 
@@ -237,21 +244,22 @@ mod tests {
 
     #[test]
     fn an_unready_copy_is_shown_as_running_until_it_exits() {
-        let failure = |text: &str| Failure { reason: text.to_owned(), log: vec![text.to_owned()], ..<_>::default() };
+        let failure =
+            |text: &str| TrialFailure { reason: text.to_owned(), log: vec![text.to_owned()], ..<_>::default() };
         let mut status = TrialStatus::default();
 
-        show(Report::Started { has_network: true }, &mut status);
-        show(Report::Listening, &mut status);
-        show(Report::Waiting("refused".to_owned()), &mut status);
+        show(SandboxReport::Started { has_network: true }, &mut status);
+        show(SandboxReport::Listening, &mut status);
+        show(SandboxReport::Waiting("refused".to_owned()), &mut status);
         assert!(status.is_running && status.has_network && status.has_ssh);
         assert_eq!(status.reason, "refused");
 
-        show(Report::Unready(failure("timeout")), &mut status);
+        show(SandboxReport::Unready(failure("timeout")), &mut status);
         assert!(status.is_running && !status.has_failed_test);
         assert_eq!((status.readiness(), status.reason.as_str()), (Some(Readiness::Unready), "timeout"));
         assert_eq!(status.log, ["timeout"]);
 
-        show(Report::Exited(failure("panic")), &mut status);
+        show(SandboxReport::Exited(failure("panic")), &mut status);
         assert!(!status.is_running);
         assert_eq!(status.log, ["panic"]);
     }

@@ -2,7 +2,7 @@
 
 use blixard_host::backup::catalog::Backup;
 use blixard_host::runner::Runner;
-use blixard_host::trial::Failure;
+use blixard_host::trial::TrialFailure;
 use blixard_host::trial::view::View;
 use blixard_host::volumes::backup_history::{BootTest, TargetKind};
 use blixard_model::types::Timestamp;
@@ -10,15 +10,15 @@ use blixard_proto::api as proto;
 use blixard_proto::state::copy_date;
 use blixard_sys::wall_clock;
 
-use super::boot::Stage;
-use super::verdict::{self, Verdict};
+use super::boot::BootStage;
+use super::verdict::{self, TrialVerdict};
 use super::{BootSpec, ensure_not_renamed};
-use crate::error::{CopyError, JobError};
-use crate::job::backups::Target;
-use crate::job::{Job, Outcome};
+use crate::error::{JobError, TestCopyError};
+use crate::job::backups::OpenTarget;
+use crate::job::{JobOutcome, VolumeJobRun};
 
-impl Job {
-    pub(super) fn test_backup(&self, spec: &proto::TrialSpec, current: &BootSpec) -> Result<Outcome, JobError> {
+impl VolumeJobRun {
+    pub(super) fn test_backup(&self, spec: &proto::TrialSpec, current: &BootSpec) -> Result<JobOutcome, JobError> {
         let target = self.target()?;
         let catalog = target.store.catalog(&self.progress)?;
         let backup = target.operation.choose(&catalog, self.name())?;
@@ -26,19 +26,19 @@ impl Job {
         let boot_backup = |excused_units| {
             let boot = self.view_of_backup(&target, &catalog, backup, current).and_then(|view| {
                 ensure_uses_backup(&view, &current.runner(), target.operation.excluded)?;
-                self.test(current, &view, Stage::excusing("booting the backup", excused_units))
+                self.test(current, &view, BootStage::excusing("booting the backup", excused_units))
             });
             boot.inspect_err(|error| self.verify_if_damaged(backup, error))
         };
         let verdict = verdict::of_boot_test(boot_backup, |excused_units| {
             let present = self.view_of_present(spec)?;
-            self.test(current, &present, Stage::excusing("booting the present data as a control", excused_units))
+            self.test(current, &present, BootStage::excusing("booting the present data as a control", excused_units))
         })?;
 
         match &verdict {
-            Verdict::Passed => self.record_boot_test(&target, backup, None)?,
-            Verdict::Failed(failure) => self.record_boot_test(&target, backup, Some(failure))?,
-            Verdict::ControlFailed(_) => {}
+            TrialVerdict::Passed => self.record_boot_test(&target, backup, None)?,
+            TrialVerdict::Failed(failure) => self.record_boot_test(&target, backup, Some(failure))?,
+            TrialVerdict::ControlFailed(_) => {}
         }
         self.conclude_test(verdict, format!("{} is ready with the current system", backup.name))
     }
@@ -46,9 +46,9 @@ impl Job {
     /// Records the result, if this host has the volumes.
     fn record_boot_test(
         &self,
-        target: &Target<'_>,
+        target: &OpenTarget<'_>,
         backup: Backup<'_>,
-        failure: Option<&Failure>,
+        failure: Option<&TrialFailure>,
     ) -> Result<(), JobError> {
         let name = self.instance.to_string();
         let kind = match target.operation.target {
@@ -91,7 +91,7 @@ impl Job {
     /// Describes the last boot test in a target, if its backup is no longer among those `listed`.
     pub(in crate::job) fn describe_unlisted_boot_test(
         &self,
-        target: &Target<'_>,
+        target: &OpenTarget<'_>,
         listed: &[proto::VolumeBackup],
     ) -> Option<String> {
         let mut history = self.volumes.read_note(&self.source.to_string())?.backups;
@@ -110,5 +110,5 @@ impl Job {
 fn ensure_uses_backup(view: &View, runner: &Runner, excluded: &[String]) -> Result<(), JobError> {
     ensure_not_renamed(view, runner, excluded)?;
     let (used, _) = view.by_use(runner);
-    if used.is_empty() { Err(CopyError::UnusedBackup.into()) } else { Ok(()) }
+    if used.is_empty() { Err(TestCopyError::UnusedBackup.into()) } else { Ok(()) }
 }

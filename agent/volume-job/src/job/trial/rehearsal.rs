@@ -9,11 +9,11 @@ use blixard_model::command::SavedFiles;
 use blixard_proto::api as proto;
 use blixard_sys::ErrorText;
 
-use super::boot::Stage;
-use super::verdict::{self, Boot, Readiness};
+use super::boot::BootStage;
+use super::verdict::{self, Boot, TrialReadiness};
 use super::{BootSpec, ensure_isolated};
-use crate::error::{CopyError, JobError};
-use crate::job::{Job, Outcome};
+use crate::error::{JobError, TestCopyError};
+use crate::job::{JobOutcome, VolumeJobRun};
 
 /// A unit that needs the network breaks the control too, which should still get as far as it can without that unit.
 const CONTROL_GRACE_FACTOR: u32 = 3;
@@ -24,8 +24,8 @@ struct Control {
     saved_files: Option<SavedFiles>,
 }
 
-impl Job {
-    pub(super) fn rehearse(&self, spec: &proto::TrialSpec, next: &BootSpec) -> Result<Outcome, JobError> {
+impl VolumeJobRun {
+    pub(super) fn rehearse(&self, spec: &proto::TrialSpec, next: &BootSpec) -> Result<JobOutcome, JobError> {
         let passed = "the new system is ready with the present data".to_owned();
         let current = self.boot_spec(spec, spec.control.as_ref())?;
         let view = self.view_of_present(spec)?;
@@ -52,10 +52,10 @@ impl Job {
             replaced_directories: replaced_directories(&current.runner(), &next.runner()),
         };
         let stage =
-            Stage { step: "booting the new system", test: Some(test.clone()), saved_files: control.saved_files };
+            BootStage { step: "booting the new system", test: Some(test.clone()), saved_files: control.saved_files };
         let boot = self.test(next, &view, stage);
 
-        if let Ok(Readiness::Ready(broken)) = &boot {
+        if let Ok(TrialReadiness::Ready(broken)) = &boot {
             for unit in broken.difference(&test.excused_units) {
                 self.warn(format!(
                     "{unit} is broken in the new system, which the VM's readiness check does not notice"
@@ -72,11 +72,11 @@ impl Job {
 
         let directory = self.trial_dir();
         let test = Test { grace: CONTROL_GRACE_FACTOR * current.system.settle, ..Test::default() };
-        let stage = Stage { step: "booting the current system", test: Some(test), saved_files: None };
+        let stage = BootStage { step: "booting the current system", test: Some(test), saved_files: None };
         let trial = self.start_copy(&directory, current, view, stage)?;
         let boot = match self.await_verdict(&trial, view) {
             // Without a check, the guest has had some time to boot, and still needs its shutdown.
-            Err(error) if !matches!(error, JobError::Copy(CopyError::NoCheck)) => return Err(error),
+            Err(error) if !matches!(error, JobError::Copy(TestCopyError::NoCheck)) => return Err(error),
             boot => boot,
         };
 

@@ -34,17 +34,17 @@ fn server_with_pending_writes_wins_no_election() {
         "the sender abandoned the leadership transfer and continued"
     );
     (0..2 * ELECTION_TICKS).for_each(|_| driver.tick());
-    assert_eq!(driver.soft_state().role, Role::Candidate);
+    assert_eq!(driver.soft_state().role, RaftRole::Candidate);
     for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
         let granted = Message { term: 6, ..message(kind) };
         assert_eq!(inconsistent(&mut driver, granted.clone()), "this server has not requested votes yet");
         assert!(driver.step(granted).unwrap_err().may_be_stale(), "the server may have been a candidate earlier");
     }
-    driver.persisted(Write::write_all(writes, &mut Disk).unwrap().unwrap());
+    driver.persisted(WalWrite::write_all(writes, &mut Disk).unwrap().unwrap());
     persist(&mut driver);
     for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
         driver.step(Message { term: 6, ..message(kind) }).unwrap();
         persist(&mut driver);
     }
-    assert_eq!(driver.soft_state().role, Role::Leader);
+    assert_eq!(driver.soft_state().role, RaftRole::Leader);
 }

@@ -4,7 +4,7 @@ use std::num::NonZeroU16;
 
 use blixard_model::command::{InstancePhase, NodeInfo, Reply};
 use blixard_model::manifest::{MigrationPolicy, VmSpec};
-use blixard_model::migration::{Blocker, HostCpu, Report};
+use blixard_model::migration::{Blocker, HostCpu, MigrationReport};
 use blixard_model::replication::CopyReport;
 use blixard_model::types::{Availability, NodeName, Timestamp};
 
@@ -50,8 +50,8 @@ fn assert_waits(fixture: &mut Fixture, since: Timestamp, delay_ms: u64) {
 }
 
 /// Lets the current migration fail, and returns when it did.
-fn fail(fixture: &mut Fixture, failure: Failure) -> Timestamp {
-    fixture.report_migration(1, Report::Failed(failure));
+fn fail(fixture: &mut Fixture, failure: MigrationFailure) -> Timestamp {
+    fixture.report_migration(1, MigrationReport::Failed(failure));
     fixture.log.last().unwrap().at
 }
 
@@ -61,10 +61,10 @@ fn after_three_failures(mode: LiveMode) -> (Fixture, Timestamp) {
     drain(&mut fixture, mode);
     fixture.settle();
     for delay_ms in [2_000, 4_000] {
-        let failed_at = fail(&mut fixture, Failure::NoQuorum);
+        let failed_at = fail(&mut fixture, MigrationFailure::NoQuorum);
         assert_waits(&mut fixture, failed_at, delay_ms);
     }
-    let failed_at = fail(&mut fixture, Failure::NoQuorum);
+    let failed_at = fail(&mut fixture, MigrationFailure::NoQuorum);
     (fixture, failed_at)
 }
 
@@ -72,7 +72,7 @@ fn after_three_failures(mode: LiveMode) -> (Fixture, Timestamp) {
 fn a_drain_migrates_a_guest_without_stopping_it() {
     let mut fixture = mobile(2);
     drain(&mut fixture, LiveMode::Auto);
-    for phase in [Phase::Checking, Phase::Preparing, Phase::Copying] {
+    for phase in [AttemptPhase::Checking, AttemptPhase::Preparing, AttemptPhase::Copying] {
         fixture.settle();
         fixture.advance_migration(Some(phase));
         assert_eq!((drain_wait(&fixture), fixture.is_db_stopping()), (Some(DrainWait::Migration), false));
@@ -167,7 +167,7 @@ fn no_guest_migrates_to_a_cpu_of_another_vendor() {
     }
     fixture.migrate(DB, 2);
     fixture.settle();
-    assert_eq!(fixture.migration_failure(), Some(Failure::Blocked(BlockedReason::CpuVendor(name(2)))));
+    assert_eq!(fixture.migration_failure(), Some(MigrationFailure::Blocked(BlockedReason::CpuVendor(name(2)))));
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn a_permanent_failure_is_retried_only_by_the_next_drain() {
         let mut fixture = mobile(2);
         drain(&mut fixture, mode);
         fixture.settle();
-        fail(&mut fixture, Failure::NotConverged(900));
+        fail(&mut fixture, MigrationFailure::NotConverged(900));
         let mut again = fixture.clone();
         fixture.run_after(3_600);
         assert_eq!((fixture.migration_phase(), fixture.is_db_stopping()), (None, mode == LiveMode::Auto));
@@ -259,7 +259,7 @@ fn a_shutdown_migrates_a_guest_but_does_not_insist() {
     fixture.propose(Command::AcceptDowntime { node: Some(NodeId(1)), downtime: Downtime::All });
     fixture.settle();
     assert_eq!(routes(&fixture), [(1, 2)]);
-    fail(&mut fixture, Failure::NotConverged(900));
+    fail(&mut fixture, MigrationFailure::NotConverged(900));
     fixture.settle();
     assert!(fixture.is_db_stopping());
 }
@@ -268,8 +268,8 @@ fn a_shutdown_migrates_a_guest_but_does_not_insist() {
 fn a_failed_request_is_neither_retried_nor_replaced_by_a_restart() {
     for spec in [vm("db", 1), db(2)] {
         let mut fixture = Fixture::with_mobile_db(2, &spec);
-        fixture.migrate_until(Phase::Preparing);
-        fail(&mut fixture, Failure::NoQuorum);
+        fixture.migrate_until(AttemptPhase::Preparing);
+        fail(&mut fixture, MigrationFailure::NoQuorum);
         assert_eq!(schedule(&fixture.state, fixture.later()), []);
     }
 }
@@ -281,33 +281,34 @@ fn the_end_of_a_drain_cancels_its_migration() {
     fixture.settle();
     fixture.set_node(1, Availability::Active);
     fixture.settle();
-    assert_eq!((fixture.migration_phase(), fixture.migration_failure()), (None, Some(Failure::Cancelled)));
+    assert_eq!((fixture.migration_phase(), fixture.migration_failure()), (None, Some(MigrationFailure::Cancelled)));
 }
 
 #[test]
 fn each_undecided_phase_has_a_timeout() {
     let migration = MigrationPolicy { timeout_seconds: NonZeroU16::new(100), ..MigrationPolicy::default() };
-    for (phase, seconds) in [(Phase::Checking, 60), (Phase::Preparing, 900), (Phase::Copying, 160)] {
+    for (phase, seconds) in [(AttemptPhase::Checking, 60), (AttemptPhase::Preparing, 900), (AttemptPhase::Copying, 160)]
+    {
         let mut fixture = Fixture::with_mobile_db(2, &VmSpec { migration, ..vm("db", 1) });
         fixture.migrate_until(phase);
         let since = fixture.migration().phase_since;
         assert_waits(&mut fixture, since, seconds * 1000);
-        assert_eq!(fixture.migration_failure(), Some(Failure::TimedOut), "{phase:?}");
+        assert_eq!(fixture.migration_failure(), Some(MigrationFailure::TimedOut), "{phase:?}");
     }
 }
 
 #[test]
 fn a_migration_and_its_rolling_reboot_wait_for_a_backup_that_makes_progress() {
     let mut fixture = mobile(2);
-    fixture.migrate_until(Phase::Copying);
+    fixture.migrate_until(AttemptPhase::Copying);
     fixture.propose(Command::BeginReboots { nodes: [NodeId(1)].into() });
     assert_eq!(fixture.decide(Command::RebootNode { node: NodeId(1) }), Reply::Done);
-    let clock = Clock::from(Timestamp(3 * 3_600_000));
+    let clock = LeaderClock::from(Timestamp(3 * 3_600_000));
     let migration = fixture.state.migration(&id(DB)).unwrap();
     for (instance, idle_ms, waits) in [(DB, 959_000, true), (DB, 960_000, false), ("web-0", 0, false)] {
         let jobs = [JobProgress { instance: id(instance), is_snapshot: false, started_at: Timestamp(0), idle_ms }];
         let found = failure(&fixture.state, &id(DB), migration, clock, Some(jobs.as_slice()));
-        assert_eq!(found, (!waits).then_some(Failure::TimedOut), "{instance}, {idle_ms}");
+        assert_eq!(found, (!waits).then_some(MigrationFailure::TimedOut), "{instance}, {idle_ms}");
     }
     assert_eq!(reboots::wait(&fixture.state, &[], clock), Some(reboots::RebootWait::Drain(NodeId(1))));
 }
@@ -315,10 +316,10 @@ fn a_migration_and_its_rolling_reboot_wait_for_a_backup_that_makes_progress() {
 #[test]
 fn a_decided_migration_has_no_timeout() {
     let mut aborted = mobile(2);
-    aborted.migrate_until(Phase::Copying);
+    aborted.migrate_until(AttemptPhase::Copying);
     let mut handed_over = aborted.clone();
-    fail(&mut aborted, Failure::NoQuorum);
-    handed_over.report_migration(2, Report::Received);
+    fail(&mut aborted, MigrationFailure::NoQuorum);
+    handed_over.report_migration(2, MigrationReport::Received);
     for fixture in [aborted, handed_over] {
         assert_eq!(schedule(&fixture.state, Timestamp(86_400_000)), []);
     }
@@ -326,9 +327,9 @@ fn a_decided_migration_has_no_timeout() {
 
 #[test]
 fn a_migration_is_aborted_as_soon_as_one_of_its_hosts_is_unreachable() {
-    for (node, failure) in [(1, Failure::Stopped), (2, Failure::TargetUnavailable)] {
+    for (node, failure) in [(1, MigrationFailure::Stopped), (2, MigrationFailure::TargetUnavailable)] {
         let mut fixture = mobile(3);
-        fixture.migrate_until(Phase::Copying);
+        fixture.migrate_until(AttemptPhase::Copying);
         fixture.set_alive(node, false);
         fixture.run_after(0);
         assert_eq!(fixture.migration_failure(), Some(failure));

@@ -23,7 +23,7 @@ fn members(mut set: Set) -> impl Iterator<Item = usize> {
     })
 }
 
-pub(crate) struct Item {
+pub(crate) struct BatchItem {
     pub request: Resources,
     /// The hosts that could take the item alone, best first.
     pub hosts: Vec<usize>,
@@ -43,7 +43,7 @@ pub(crate) struct Anchor {
 }
 
 /// Returns the host of each item. `budget` is the number of checks of an item on a host, and is reduced by those made.
-pub(crate) fn pack(items: &[Item], free: &[Resources], budget: &mut usize) -> Option<Vec<usize>> {
+pub(crate) fn pack(items: &[BatchItem], free: &[Resources], budget: &mut usize) -> Option<Vec<usize>> {
     let mut packing = Packing {
         items,
         free: free.to_vec(),
@@ -56,7 +56,7 @@ pub(crate) fn pack(items: &[Item], free: &[Resources], budget: &mut usize) -> Op
 }
 
 struct Packing<'a> {
-    items: &'a [Item],
+    items: &'a [BatchItem],
     free: Vec<Resources>,
     /// The hosts that each item may still be tried on.
     allowed: Vec<Set>,
@@ -127,7 +127,7 @@ impl Packing<'_> {
 
     /// Returns the open replicas of an item that have the same request and the same allowed hosts.
     fn twins(&self, item: usize, open: Set) -> Set {
-        let Item { request, replicas, .. } = self.items[item];
+        let BatchItem { request, replicas, .. } = self.items[item];
         let others = members(replicas & open);
         set_of(
             others.filter(|&other| self.items[other].request == request && self.allowed[other] == self.allowed[item]),
@@ -135,7 +135,7 @@ impl Packing<'_> {
     }
 
     fn options(&self, item: usize, open: Set) -> Set {
-        let Item { request, conflicts, .. } = self.items[item];
+        let BatchItem { request, conflicts, .. } = self.items[item];
         set_of(members(self.allowed[item]).filter(|&host| {
             request.fits_in(self.free[host])
                 && self.on_host[host] & conflicts == 0

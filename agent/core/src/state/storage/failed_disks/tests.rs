@@ -1,6 +1,6 @@
 use blixard_model::command::Reply;
 use blixard_model::manifest::VmSpec;
-use blixard_model::migration::{Phase, Report};
+use blixard_model::migration::{AttemptPhase, MigrationReport};
 use blixard_model::replication::{CopyReport, CopyState};
 use blixard_model::types::{Availability, Failover, NodeId};
 
@@ -28,10 +28,10 @@ fn an_automatic_instance_restarts_on_its_standby_once_its_stop_is_confirmed() {
 #[test]
 fn a_restart_replaces_a_live_migration() {
     let mut fixture = Fixture::with_mobile_db(3, &db(2));
-    fixture.migrate_until(Phase::Checking);
+    fixture.migrate_until(AttemptPhase::Checking);
     assert!(fail_disk(&mut fixture, 1));
-    if fixture.migration_phase() == Some(Phase::Aborting) {
-        fixture.report_migration(1, Report::Released);
+    if fixture.migration_phase() == Some(AttemptPhase::Aborting) {
+        fixture.report_migration(1, MigrationReport::Released);
         fixture.settle();
     }
     assert!(fixture.is_db_stopping());

@@ -1,6 +1,6 @@
 //! Examples of a standby's replacement. `tests/replication` checks their combinations.
 
-use blixard_model::replication::{CopyReport, CopyState, Order};
+use blixard_model::replication::{CopyReport, CopyState, ReplicationOrder};
 use blixard_model::types::{NodeId, Resources};
 
 use crate::reconcile::replication_orders;
@@ -21,10 +21,10 @@ fn standbys(fixture: &Fixture) -> (u64, Option<u64>) {
 fn a_replaced_standby_keeps_its_order_and_its_reservation_until_the_new_one_is_in_sync() {
     let mut fixture = replacing();
     let order = |fixture: &Fixture, node| replication_orders(NodeId(node), &fixture.state).remove(&id("db-0"));
-    let Some(Order::Primary(primary)) = order(&fixture, 1) else { panic!("node 1 is the primary") };
+    let Some(ReplicationOrder::Primary(primary)) = order(&fixture, 1) else { panic!("node 1 is the primary") };
     let served: Vec<_> = primary.with_successor().map(|order| (order.standby.0, order.copy)).collect();
     assert_eq!(served, [(2, CopyState::InSync), (3, CopyState::OutOfSync)]);
-    assert!(matches!(order(&fixture, 2), Some(Order::Standby(_))));
+    assert!(matches!(order(&fixture, 2), Some(ReplicationOrder::Standby(_))));
     assert_eq!(fixture.state.used(NodeId(2)), fixture.state.used(NodeId(3)));
     fixture.report_copy(1, CopyReport::InSync);
     assert_eq!((standbys(&fixture), order(&fixture, 2)), ((3, None), None));

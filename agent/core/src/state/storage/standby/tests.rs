@@ -3,7 +3,7 @@
 use blixard_model::command::{Command, InstancePhase, NodeInfo};
 use blixard_model::manifest::{Manifest, Violation, VolumePolicy};
 use blixard_model::refusal::InstanceList;
-use blixard_model::replication::Order;
+use blixard_model::replication::ReplicationOrder;
 use blixard_model::types::Hypervisor;
 
 use super::*;
@@ -30,7 +30,7 @@ fn remove(fixture: &mut Fixture, node: u64, abandon_volumes: bool) -> Reply {
     fixture.propose(Command::RemoveNode { node, dead: !fixture.state.is_alive(node), abandon_volumes })
 }
 
-fn order(fixture: &Fixture, node: u64) -> Option<Order> {
+fn order(fixture: &Fixture, node: u64) -> Option<ReplicationOrder> {
     replication_orders(NodeId(node), &fixture.state).remove(&id("db-0"))
 }
 
@@ -63,10 +63,13 @@ fn a_report_of_an_earlier_attempt_or_from_the_wrong_host_is_ignored() {
 #[test]
 fn the_previous_volumes_are_removed_only_after_the_installation() {
     let mut fixture = promoted();
-    assert!(matches!([1, 2].map(|node| order(&fixture, node)), [None, Some(Order::Install { .. })]));
+    assert!(matches!([1, 2].map(|node| order(&fixture, node)), [None, Some(ReplicationOrder::Install { .. })]));
     assert_eq!(fixture.move_db(3), refused(CopyRefusal::Installing));
     fixture.report_copy(2, CopyReport::Installed);
-    assert_eq!([1, 2].map(|node| order(&fixture, node)), [Some(Order::Remove { since: Generation(1) }), None]);
+    assert_eq!(
+        [1, 2].map(|node| order(&fixture, node)),
+        [Some(ReplicationOrder::Remove { since: Generation(1) }), None]
+    );
 }
 
 #[test]
@@ -76,7 +79,7 @@ fn a_promoted_copy_is_installed_although_the_vm_is_removed_or_loses_its_volumes(
         fixture.declare(&vms);
         fixture.settle();
         fixture.report("db-0", InstancePhase::Stopped);
-        assert!(matches!(order(&fixture, 2), Some(Order::Install { .. })));
+        assert!(matches!(order(&fixture, 2), Some(ReplicationOrder::Install { .. })));
         assert_refused(&remove(&mut fixture, 2, false), &["the volumes of db-0", "blixard vm move"]);
         fixture.report_copy(2, CopyReport::Installed);
         assert_eq!(fixture.state.instances().len(), vms.len());
@@ -100,7 +103,7 @@ fn a_previous_primary_becomes_the_standby_before_the_installation_only_if_the_ne
     fixture.stop_and_seal();
     assert_eq!(order(&fixture, 1), None);
     fixture.lose_node(2);
-    assert!(matches!(order(&fixture, 1), Some(Order::Standby(order)) if order.copy == CopyState::InSync));
+    assert!(matches!(order(&fixture, 1), Some(ReplicationOrder::Standby(order)) if order.copy == CopyState::InSync));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use blixard_model::runner_history::ChoiceNumber;
 use blixard_model::types::{Level, NodeId};
 
 use super::*;
-use crate::state::Table;
+use crate::state::StateTable;
 use crate::state::tests::{Fixture, id, manifest, vm};
 
 fn web(version: u32) -> VmSpec {
@@ -88,7 +88,8 @@ fn runs(fixture: &Fixture) -> [String; 2] {
 
 fn set_level(fixture: &mut Fixture, level: Level) {
     fixture.state.cluster.as_mut().unwrap().level = level;
-    fixture.store_changes(fixture.state.all_rows().into_iter().filter(|row| row.table == Table::Cluster).collect());
+    fixture
+        .store_changes(fixture.state.all_rows().into_iter().filter(|row| row.table == StateTable::Cluster).collect());
 }
 
 fn roll_back(fixture: &mut Fixture) {
@@ -147,7 +148,7 @@ fn a_guest_whose_update_waits_for_disk_space_keeps_its_release() {
     fixture.settle();
     fixture.report("web-0", InstancePhase::Paused);
 
-    let Some(Entry { command: Command::Report { node, mut vms, tasks }, .. }) = fixture.log.last().cloned() else {
+    let Some(LogEntry { command: Command::Report { node, mut vms, tasks }, .. }) = fixture.log.last().cloned() else {
         panic!("the last entry is the report");
     };
     vms[0].message = "the disk is full".to_owned();
@@ -233,7 +234,7 @@ fn nothing_is_recorded_below_level_12_and_a_release_from_then_stays_unknown() {
 
 #[test]
 fn a_record_stays_small() {
-    let size = |fixture: &Fixture| fixture.rows[&(Table::Releases, b"web".to_vec())].len();
+    let size = |fixture: &Fixture| fixture.rows[&(StateTable::Releases, b"web".to_vec())].len();
     let mut fixture = Fixture::of_nodes(3);
     for version in 0..20 {
         deploy(&mut fixture, web(version), &format!("{version:040}"));

@@ -1,6 +1,6 @@
 use blixard_model::command::{Command, InstancePhase, NodeInfo, RunnerInventory};
 use blixard_model::manifest::{UpdatePolicy, VmSpec};
-use blixard_model::migration::{Failure, Phase, Report};
+use blixard_model::migration::{AttemptPhase, MigrationFailure, MigrationReport};
 use blixard_model::replication::CopyReport;
 use blixard_model::types::Availability;
 
@@ -102,7 +102,7 @@ fn a_drain_migrates_a_guest_whose_new_runner_is_never_examined() {
 fn a_handover_has_the_runner_of_its_start_although_another_is_declared_meanwhile() {
     for declared in ["new", "newer"] {
         let mut fixture = outdated();
-        fixture.migrate_until(Phase::Copying);
+        fixture.migrate_until(AttemptPhase::Copying);
         declare(&mut fixture, spec(declared, UpdatePolicy::Rolling));
         fixture.advance_migration(None);
         fixture.settle();
@@ -115,26 +115,26 @@ fn a_handover_has_the_runner_of_its_start_although_another_is_declared_meanwhile
 
 #[test]
 fn a_request_outlasts_a_failure_of_the_new_hypervisor_but_no_second_one() {
-    let failed = || Report::Failed(Failure::Error("cannot load the guest".to_owned()));
+    let failed = || MigrationReport::Failed(MigrationFailure::Error("cannot load the guest".to_owned()));
     let mut fixture = outdated();
-    fixture.migrate_until(Phase::Copying);
+    fixture.migrate_until(AttemptPhase::Copying);
     fixture.report_migration(2, failed());
     fixture.report_migration(1, failed());
     fixture.advance_migration(None);
     fixture.report_copy(1, CopyReport::InSync);
     fixture.settle();
-    fixture.advance_migration(Some(Phase::Preparing));
+    fixture.advance_migration(Some(AttemptPhase::Preparing));
     assert_eq!(fixture.migration().next_runner, None);
     fixture.report_migration(2, failed());
     assert!(!fixture.state.is_migrating(&id(DB)));
-    fixture.migrate_until(Phase::Preparing);
+    fixture.migrate_until(AttemptPhase::Preparing);
     assert!(fixture.migration().next_runner.is_some());
 }
 
 #[test]
 fn a_rollback_restarts_a_guest_that_has_the_new_hypervisor() {
     let mut fixture = outdated();
-    fixture.migrate_until(Phase::Activating);
+    fixture.migrate_until(AttemptPhase::Activating);
     fixture.advance_migration(None);
     fixture.propose(Command::ControlRollout { vm: id(DB).vm, back: true });
     fixture.settle();
@@ -151,7 +151,7 @@ fn a_rollback_returns_to_the_runner_that_has_run() {
 #[test]
 fn a_rollback_cancels_a_migration_to_the_new_hypervisor() {
     let mut fixture = outdated();
-    fixture.migrate_until(Phase::Copying);
+    fixture.migrate_until(AttemptPhase::Copying);
     fixture.propose(Command::ControlRollout { vm: id(DB).vm, back: true });
     fixture.advance_migration(None);
     assert_eq!(running(&fixture), (1, "db"));
@@ -161,7 +161,7 @@ fn a_rollback_cancels_a_migration_to_the_new_hypervisor() {
 fn a_target_needs_only_the_declared_runner() {
     let mut fixture = outdated();
     fixture.lack_runners(2, &vm("db", 1).runners);
-    fixture.migrate_until(Phase::Activating);
+    fixture.migrate_until(AttemptPhase::Activating);
     assert_eq!(running(&fixture), (2, "new"));
 }
 

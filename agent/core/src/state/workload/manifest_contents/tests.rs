@@ -1,4 +1,4 @@
-use blixard_model::command::{Command, Entry, ManifestOrigin};
+use blixard_model::command::{Command, LogEntry, ManifestOrigin};
 use blixard_model::manifest::AdoptionPolicy;
 use blixard_model::runner_history::ChoiceNumber;
 use blixard_model::types::{Level, NodeId};
@@ -216,7 +216,7 @@ proptest! {
         for (command, ms) in operations.into_iter().flat_map(|(commands, ms)| commands.into_iter().map(move |one| (one, ms))) {
             let rows = fixture.rows.iter().map(|((table, key), value)| (*table, key, value));
             let mut restarted = State::from_rows(rows).unwrap();
-            let entry = Entry { at: Timestamp(ms), decided_in: None, request: None, command: command.clone() };
+            let entry = LogEntry { at: Timestamp(ms), decided_in: None, request: None, command: command.clone() };
             let reply = fixture.apply_at(Timestamp(ms), None, command);
             prop_assert_eq!(restarted.apply(fixture.index, TERM, &entry).answer.reply, reply);
             check_invariants(&fixture.state);

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_model::command::{Command, Entry, Reply, ScheduledRun, TaskOptions, TaskPhase, TaskSpec};
+use blixard_model::command::{Command, LogEntry, Reply, ScheduledRun, TaskOptions, TaskPhase, TaskSpec};
 use blixard_model::types::{Exit, Generation, NodeId, Resources, TaskId, TaskName, Timestamp};
 use blixard_model::unit::{ExitRecord, Observed, ObservedTask, UnitChange, UnitPhase};
 use proptest::prelude::*;
@@ -117,7 +117,7 @@ impl World {
     fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
         let entry =
-            Entry { at: self.clock(0), decided_in: command.is_decision().then_some(TERM), request: None, command };
+            LogEntry { at: self.clock(0), decided_in: command.is_decision().then_some(TERM), request: None, command };
         self.state.apply(self.index, TERM, &entry).answer.reply
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::predict::forecast::{Departure, DrainOutcome};
+use blixard_core::predict::forecast::{DrainOutcome, PlannedDeparture};
 use blixard_core::state::State;
 use blixard_model::replication::CopyMode;
 use blixard_model::types::{Hypervisor, InstanceId, NodeId, Timestamp};
@@ -139,7 +139,7 @@ impl Planner<'_> {
 
     /// Names the option that would let instances with unreplicated volumes leave a drained host.
     pub(super) fn suggest_moving_volumes(&mut self, node: NodeId) {
-        let is_tied = |departure: &Departure| {
+        let is_tied = |departure: &PlannedDeparture| {
             matches!(departure.outcome, DrainOutcome::DownWithVolumes)
                 && departure.preempted_by.is_none()
                 && self.state.standby(&departure.instance).is_none()

@@ -1,6 +1,6 @@
 //! The parts of plans that concern live migrations.
 
-use blixard_core::predict::forecast::{Departure, DrainOutcome};
+use blixard_core::predict::forecast::{DrainOutcome, PlannedDeparture};
 use blixard_core::schedule::DrainWait;
 use blixard_core::schedule::maintenance::migrations::blocked_reason;
 use blixard_model::command::RunnerPresence;
@@ -23,7 +23,7 @@ impl Planner<'_> {
     }
 
     /// Says why an instance does not leave a drained host live, or not at all.
-    pub(super) fn explain_departure(&mut self, departure: &Departure) {
+    pub(super) fn explain_departure(&mut self, departure: &PlannedDeparture) {
         let id = &departure.instance;
         match (&departure.outcome, &departure.not_live) {
             (DrainOutcome::Stays(DrainWait::NotLive(reason)), _) => {

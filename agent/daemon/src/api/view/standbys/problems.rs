@@ -1,7 +1,7 @@
 //! The problems of standbys and of moves. Writes that wait are reported by their host, which needs no quorum for that.
 
 use blixard_core::schedule::{UnfitReason, awaited_copies};
-use blixard_model::replication::{CopyState, Handover, Standby};
+use blixard_model::replication::{CopyState, Standby, VolumeHandover};
 use blixard_model::types::{Failover, InstanceId, Timestamp};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
@@ -28,7 +28,7 @@ impl Copies<'_> {
         }
         let Some(standby) = self.instance.standby() else { return self.missing() };
         let fallback = self.state.previous_standby(self.id).unwrap_or(standby);
-        if !self.state.is_alive(self.primary) && standby.handover != Some(Handover::OlderCopy) {
+        if !self.state.is_alive(self.primary) && standby.handover != Some(VolumeHandover::OlderCopy) {
             return if fallback.copy.is_current() {
                 self.unconfirmed(fallback)
             } else {
@@ -201,7 +201,7 @@ impl Copies<'_> {
             (why, format!("see `blixard explain {}`, or repeat the move with --force", shortfall.awaited))
         };
 
-        let cancel = if standby.handover == Some(Handover::Drain) && self.instance.placement.is_some() {
+        let cancel = if standby.handover == Some(VolumeHandover::Drain) && self.instance.placement.is_some() {
             end_drain_command(state, self.primary)
         } else {
             format!("`blixard vm move {id} --cancel`")

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use super::*;
 use crate::volumes::copy::{checksum, stored_checksum};
-use crate::volumes::progress::Progress;
+use crate::volumes::progress::VolumeProgress;
 
 #[test]
 fn the_holes_of_a_terabyte_are_skipped_and_its_data_is_not() {
@@ -21,10 +21,10 @@ fn the_holes_of_a_terabyte_are_skipped_and_its_data_is_not() {
     server.args(["--fork", "--read-only", "--format=raw", "--shared=2", "--export-name=disk", "--socket"]).arg(&socket);
     assert!(server.arg(dir.path().join("data.img")).status().unwrap().success());
     let connect = || UnixStream::connect(&socket).unwrap();
-    let export = Export::open(connect(), "disk").unwrap();
+    let export = NbdExport::open(connect(), "disk").unwrap();
     let mut disk = ExportedDisk::new(export, Some(Allocation::open(connect(), "disk").unwrap()));
     assert_eq!(disk.next_data(1 << 20) >> 20, (5 << 10) - 1);
     disk.data_end = 0;
-    let progress = Progress::default();
+    let progress = VolumeProgress::default();
     assert_eq!(checksum(&mut disk, &progress).unwrap(), stored_checksum(&image, &progress).unwrap());
 }

@@ -10,21 +10,21 @@ use std::path::{Path, PathBuf};
 use blixard_sys::durable;
 use rustix::fs::{Advice, fadvise};
 
-use super::pieces::{self, Piece, Pieces, Reader};
+use super::pieces::{self, ImagePiece, Pieces, Reader};
 use crate::backup::capture::Capture;
-use crate::backup::capture::bitmaps::{PIECE_BYTES, Tracking};
+use crate::backup::capture::bitmaps::{PIECE_BYTES, TrackingBitmaps};
 use crate::backup::catalog::{BackupMetadata, Incremental};
 use crate::backup::error::OperationError;
 use crate::files::space::{HOST_RESERVE_BYTES, SpaceError, ensure_free};
 use crate::volumes::checksum::{CHUNK_BYTES, is_zero};
-use crate::volumes::copy::{CopyError, write_sparse};
-use crate::volumes::progress::{Progress, Step};
+use crate::volumes::copy::{ImageCopyError, write_sparse};
+use crate::volumes::progress::{VolumeProgress, VolumeStep};
 
 /// What the next backup builds on.
 #[derive(Debug)]
-pub struct Plan {
+pub struct IncrementalPlan {
     pub base: Option<Base>,
-    pub tracking: Tracking,
+    pub tracking: TrackingBitmaps,
 }
 
 #[derive(Debug)]
@@ -45,13 +45,13 @@ struct BaseImage {
 struct Writer<'a> {
     path: &'a Path,
     reader: &'a mut Reader,
-    progress: &'a Progress,
+    progress: &'a VolumeProgress,
     summary: Incremental,
     /// The pieces to sync and read back, each with the name of its image.
-    written: Vec<(&'a str, Piece)>,
+    written: Vec<(&'a str, ImagePiece)>,
 }
 
-impl Plan {
+impl IncrementalPlan {
     /// Stores all images in the empty directory `path`, reads the new pieces back, and completes the metadata.
     pub fn write(
         &self,
@@ -59,7 +59,7 @@ impl Plan {
         metadata: &mut BackupMetadata,
         capture: &mut Capture<'_>,
         reader: &mut Reader,
-        progress: &Progress,
+        progress: &VolumeProgress,
     ) -> Result<(), OperationError> {
         let summary =
             Incremental { bitmap: self.tracking.next.clone(), read_bytes: 0, stored_bytes: 0, verified: true };
@@ -89,7 +89,7 @@ impl Base {
 
 impl BaseImage {
     /// Links a piece of `length` bytes into `directory`, and returns whether that worked.
-    fn link(&self, piece: Piece, length: u64, directory: &Path) -> bool {
+    fn link(&self, piece: ImagePiece, length: u64, directory: &Path) -> bool {
         let source = self.directory.join(piece.name());
         fs::symlink_metadata(&source).is_ok_and(|file| file.is_file() && file.len() == length)
             && fs::hard_link(&source, directory.join(piece.name())).is_ok()
@@ -134,14 +134,14 @@ impl<'a> Writer<'a> {
             }
 
             let mut data = vec![0; usize::try_from(length).expect("a piece fits in memory")];
-            disk.read(at, &mut data).map_err(CopyError::Read).map_err(OperationError::copying(image))?;
+            disk.read(at, &mut data).map_err(ImageCopyError::Read).map_err(OperationError::copying(image))?;
             self.summary.read_bytes += length;
             if data.chunks(CHUNK_BYTES).all(is_zero) {
                 continue;
             }
 
             // An equal piece of the base is shared only if it is intact, so that the new backup inherits no damage.
-            let piece = Piece { at, hash: blake3::hash(&data) };
+            let piece = ImagePiece { at, hash: blake3::hash(&data) };
             let is_linked = base.pieces.get(&at) == Some(&piece)
                 && self.reader.check(&base.directory, piece).is_ok()
                 && base.link(piece, length, &directory);
@@ -168,7 +168,7 @@ impl<'a> Writer<'a> {
 
     /// Syncs and checks the new pieces, and the directory of each image.
     fn read_back(&self, metadata: &BackupMetadata) -> Result<(), OperationError> {
-        self.progress.begin(Step::Verifying, self.summary.stored_bytes);
+        self.progress.begin(VolumeStep::Verifying, self.summary.stored_bytes);
         for (image, piece) in &self.written {
             let directory = self.path.join(image);
             let synced =
@@ -180,17 +180,17 @@ impl<'a> Writer<'a> {
             let directory = self.path.join(image);
             let listed = durable::sync_directory(&directory).and_then(|()| pieces::list(&directory));
             if !pieces::is_complete(&listed.map_err(OperationError::writing(&directory))?, metadata, image) {
-                return Err(OperationError::copying(image)(CopyError::Differs));
+                return Err(OperationError::copying(image)(ImageCopyError::Differs));
             }
         }
         Ok(())
     }
 }
 
-fn write_piece(path: &Path, data: &[u8]) -> Result<(), CopyError> {
-    let file = File::options().write(true).create_new(true).mode(0o600).open(path).map_err(CopyError::Write)?;
+fn write_piece(path: &Path, data: &[u8]) -> Result<(), ImageCopyError> {
+    let file = File::options().write(true).create_new(true).mode(0o600).open(path).map_err(ImageCopyError::Write)?;
     write_sparse(&file, 0, data)?;
-    file.set_len(data.len() as u64).map_err(CopyError::Write)?;
+    file.set_len(data.len() as u64).map_err(ImageCopyError::Write)?;
     // This starts the writeback without waiting, so that the later syncs have little left to do.
     _ = fadvise(&file, 0, None, Advice::DontNeed);
     Ok(())

@@ -15,19 +15,19 @@ use crate::backup::capture::bitmaps::PIECE_BYTES;
 use crate::backup::catalog::BackupMetadata;
 use crate::files::{names_in, open_file};
 use crate::volumes::checksum::{CHUNK_BYTES, Checksum, ImageHasher};
-use crate::volumes::copy::{CopyError, Disk, write_sparse};
-use crate::volumes::progress::Progress;
+use crate::volumes::copy::{ImageCopyError, ReadableDisk, write_sparse};
+use crate::volumes::progress::VolumeProgress;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Piece {
+pub struct ImagePiece {
     pub at: u64,
     pub hash: blake3::Hash,
 }
 
 /// The pieces of an image, by offset.
-pub type Pieces = BTreeMap<u64, Piece>;
+pub type Pieces = BTreeMap<u64, ImagePiece>;
 
-impl Piece {
+impl ImagePiece {
     fn parse(name: &str) -> Option<Self> {
         let (number, hash) = name.split_once('-')?;
         Some(Self { at: number.parse::<u64>().ok()?.checked_mul(PIECE_BYTES)?, hash: hash.parse().ok()? })
@@ -65,7 +65,7 @@ impl Piece {
 }
 
 pub fn list(directory: &Path) -> io::Result<Pieces> {
-    Ok(names_in(directory)?.iter().filter_map(|name| Piece::parse(name)).map(|piece| (piece.at, piece)).collect())
+    Ok(names_in(directory)?.iter().filter_map(|name| ImagePiece::parse(name)).map(|piece| (piece.at, piece)).collect())
 }
 
 pub fn checksum(pieces: &Pieces) -> Checksum {
@@ -105,7 +105,7 @@ impl PiecedImage {
     }
 }
 
-impl Disk for PiecedImage {
+impl ReadableDisk for PiecedImage {
     fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -126,13 +126,13 @@ impl Disk for PiecedImage {
 #[derive(Debug, Default)]
 pub struct Reader {
     /// Each with its inode, because another backup may have a copy of its own.
-    intact: HashSet<(Piece, u64)>,
-    damaged: HashSet<Piece>,
+    intact: HashSet<(ImagePiece, u64)>,
+    damaged: HashSet<ImagePiece>,
 }
 
 impl Reader {
     /// Checks a piece, unless it has passed already as part of another backup.
-    pub fn check(&mut self, directory: &Path, piece: Piece) -> io::Result<()> {
+    pub fn check(&mut self, directory: &Path, piece: ImagePiece) -> io::Result<()> {
         let key = fs::metadata(directory.join(piece.name())).ok().map(|file| (piece, file.ino()));
         if key.is_none_or(|key| !self.intact.contains(&key)) {
             self.read(directory, piece)?;
@@ -141,15 +141,20 @@ impl Reader {
         Ok(())
     }
 
-    fn read(&mut self, directory: &Path, piece: Piece) -> io::Result<Vec<u8>> {
+    fn read(&mut self, directory: &Path, piece: ImagePiece) -> io::Result<Vec<u8>> {
         piece.read(directory).inspect_err(|_| {
             self.damaged.insert(piece);
         })
     }
 
     /// Repairs the damaged pieces in `directory` that are intact in `source`. Returns whether there were any.
-    pub fn repair(&mut self, directory: &Path, source: &Path, progress: &Progress) -> Result<bool, CopyError> {
-        let available = list(source).map_err(CopyError::Read)?;
+    pub fn repair(
+        &mut self,
+        directory: &Path,
+        source: &Path,
+        progress: &VolumeProgress,
+    ) -> Result<bool, ImageCopyError> {
+        let available = list(source).map_err(ImageCopyError::Read)?;
         let mut is_repaired = false;
         for piece in list(directory).unwrap_or_default().into_values() {
             progress.advance(0)?;
@@ -158,7 +163,7 @@ impl Reader {
             }
             // This read checks the data against the piece's name.
             let Ok(data) = piece.read(source) else { continue };
-            piece.overwrite(directory, &data).map_err(CopyError::Write)?;
+            piece.overwrite(directory, &data).map_err(ImageCopyError::Write)?;
             is_repaired = true;
         }
         Ok(is_repaired)
@@ -176,8 +181,8 @@ impl Reader {
         directory: &Path,
         pieces: &Pieces,
         bytes: u64,
-        progress: &Progress,
-    ) -> Result<(), CopyError> {
+        progress: &VolumeProgress,
+    ) -> Result<(), ImageCopyError> {
         let mut verdict = Ok(());
         let mut done = 0;
         for piece in pieces.values() {
@@ -186,7 +191,7 @@ impl Reader {
             done = piece.at;
         }
         progress.advance(bytes.saturating_sub(done))?;
-        verdict.map_err(CopyError::Read)
+        verdict.map_err(ImageCopyError::Read)
     }
 
     /// Writes an image of `bytes` into an empty file and syncs it. Returns the checksum that it must read back with.
@@ -196,12 +201,12 @@ impl Reader {
         pieces: &Pieces,
         bytes: u64,
         target: &File,
-        progress: &Progress,
-    ) -> Result<Checksum, CopyError> {
+        progress: &VolumeProgress,
+    ) -> Result<Checksum, ImageCopyError> {
         let mut hasher = ImageHasher::default();
         let mut done = 0;
         for piece in pieces.values() {
-            let data = self.read(directory, *piece).map_err(CopyError::Read)?;
+            let data = self.read(directory, *piece).map_err(ImageCopyError::Read)?;
             for (index, chunk) in data.chunks(CHUNK_BYTES).enumerate() {
                 hasher.update(piece.at + (index * CHUNK_BYTES) as u64, chunk);
             }
@@ -210,7 +215,7 @@ impl Reader {
             done = piece.at;
         }
         progress.advance(bytes.saturating_sub(done))?;
-        target.set_len(bytes).and_then(|()| target.sync_all()).map_err(CopyError::Write)?;
+        target.set_len(bytes).and_then(|()| target.sync_all()).map_err(ImageCopyError::Write)?;
         Ok(hasher.finish(bytes))
     }
 }
@@ -224,7 +229,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let paths = [(0, 1), (2, 3)].map(|(number, byte)| {
             let data = vec![byte; PIECE_BYTES.try_into().unwrap()];
-            let path = directory.path().join(Piece { at: number * PIECE_BYTES, hash: blake3::hash(&data) }.name());
+            let path = directory.path().join(ImagePiece { at: number * PIECE_BYTES, hash: blake3::hash(&data) }.name());
             fs::write(&path, data).unwrap();
             path
         });

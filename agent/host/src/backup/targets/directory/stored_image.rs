@@ -8,10 +8,10 @@ use super::{DirectoryStore, INCOMPLETE, pieces};
 use crate::backup::catalog::Backup;
 use crate::backup::error::OperationError;
 use crate::volumes::checksum::Checksum;
-use crate::volumes::copy::{CopyError, FileDisk, copy, reflink, stored_checksum};
-use crate::volumes::progress::Progress;
+use crate::volumes::copy::{FileDisk, ImageCopyError, copy, reflink, stored_checksum};
+use crate::volumes::progress::VolumeProgress;
 
-/// An image in a store. Its read methods have the contract of [`Store::read`](super::Store::read).
+/// An image in a store. Its read methods have the contract of [`Store::read`](super::BackupStore::read).
 pub struct StoredImage<'a> {
     store: &'a DirectoryStore,
     backup: Backup<'a>,
@@ -28,7 +28,11 @@ impl<'a> StoredImage<'a> {
     }
 
     /// Reads an image that is stored as a directory of pieces.
-    pub fn read_pieces(&self, target: Option<&File>, progress: &Progress) -> Result<Option<Checksum>, OperationError> {
+    pub fn read_pieces(
+        &self,
+        target: Option<&File>,
+        progress: &VolumeProgress,
+    ) -> Result<Option<Checksum>, OperationError> {
         let pieces = pieces::list(&self.path).map_err(|error| self.unreadable(error))?;
         if !pieces::is_complete(&pieces, self.backup.metadata, self.image) {
             return Err(self.damaged(INCOMPLETE));
@@ -44,7 +48,11 @@ impl<'a> StoredImage<'a> {
     }
 
     /// Reads an image that is stored as one file.
-    pub fn read_file(&self, target: Option<&File>, progress: &Progress) -> Result<Option<Checksum>, OperationError> {
+    pub fn read_file(
+        &self,
+        target: Option<&File>,
+        progress: &VolumeProgress,
+    ) -> Result<Option<Checksum>, OperationError> {
         let source = File::open(&self.path).map_err(|error| self.unreadable(error))?;
         let mut disk = FileDisk::whole(&source).map_err(|error| self.unreadable(error))?;
         if disk.bytes != self.noted_bytes {
@@ -54,7 +62,7 @@ impl<'a> StoredImage<'a> {
         if let Some(target) = target
             && reflink(&source, target)
         {
-            target.sync_all().map_err(CopyError::Write).map_err(OperationError::copying(self.image))?;
+            target.sync_all().map_err(ImageCopyError::Write).map_err(OperationError::copying(self.image))?;
             if self.backup.metadata.checksums.contains_key(self.image) {
                 self.check(stored_checksum(target, progress))?;
             } else {
@@ -72,7 +80,7 @@ impl<'a> StoredImage<'a> {
     }
 
     /// Returns the checksum of a read, unless the read has failed or the metadata records another checksum.
-    fn check(&self, read: Result<Checksum, CopyError>) -> Result<Checksum, OperationError> {
+    fn check(&self, read: Result<Checksum, ImageCopyError>) -> Result<Checksum, OperationError> {
         let found = read.map_err(|error| self.copy_failed(error))?;
         match self.backup.metadata.checksums.get(self.image) {
             Some(expected) if *expected != found => Err(self.damaged("does not match its checksum")),
@@ -80,9 +88,9 @@ impl<'a> StoredImage<'a> {
         }
     }
 
-    fn copy_failed(&self, error: CopyError) -> OperationError {
+    fn copy_failed(&self, error: ImageCopyError) -> OperationError {
         match error {
-            CopyError::Read(error) => self.unreadable(error),
+            ImageCopyError::Read(error) => self.unreadable(error),
             error => OperationError::copying(self.image)(error),
         }
     }

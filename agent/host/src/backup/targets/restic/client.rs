@@ -11,12 +11,12 @@ use blixard_model::types::{ClusterId, NodeName};
 use serde::de::DeserializeOwned;
 
 use super::error::ResticError;
-use super::listing::Snapshot;
+use super::listing::ResticSnapshot;
 use super::lock::Lock;
-use super::process::{Process, Stream};
+use super::process::{DataStream, Process};
 use super::settings::ResticSettings;
 use crate::backup::error::OperationError;
-use crate::volumes::progress::Progress;
+use crate::volumes::progress::VolumeProgress;
 
 /// Reading must work in a repository that is full or read-only, or that a dead host has locked.
 pub(super) const NO_LOCK: &str = "--no-lock";
@@ -24,25 +24,25 @@ pub(super) const NO_LOCK: &str = "--no-lock";
 pub(super) const WAIT_FOR_LOCK: &str = "--retry-lock=30m";
 
 #[derive(Clone, Copy)]
-pub struct Client<'a> {
+pub struct ResticClient<'a> {
     pub settings: &'a ResticSettings,
     pub node: &'a NodeName,
     pub cluster: ClusterId,
 }
 
 /// The JSON list that a command has printed.
-pub(super) struct Response<T> {
+pub(super) struct ResticResponse<T> {
     pub items: Vec<T>,
     pub has_warnings: bool,
 }
 
-impl Client<'_> {
+impl ResticClient<'_> {
     /// Creates the repository unless it exists. Two hosts must never do that at once, because each would add its own key.
     /// A file lock ensures that for a directory, and the caller must for a server.
     ///
     /// # Errors
     /// The repository can be neither opened nor created.
-    pub fn initialize(&self, progress: &Progress) -> Result<(), OperationError> {
+    pub fn initialize(&self, progress: &VolumeProgress) -> Result<(), OperationError> {
         let _lock = match self.settings.local_path() {
             Some(path) if self.settings.initialize => {
                 Some(lock_directory(&path).map_err(OperationError::writing(path))?)
@@ -62,10 +62,10 @@ impl Client<'_> {
     ///
     /// # Errors
     /// restic has failed, or the repository is locked or damaged.
-    pub fn prune(&self, progress: &Progress) -> Result<(), OperationError> {
+    pub fn prune(&self, progress: &VolumeProgress) -> Result<(), OperationError> {
         // The prune itself would retry an unreachable server for a long time.
         self.run("cat", &["config", NO_LOCK], progress)?;
-        let prune = || self.spawn("prune", &["--quiet"], Stream::Output, progress)?.output();
+        let prune = || self.spawn("prune", &["--quiet"], DataStream::Output, progress)?.output();
         match self.without_stale_locks(progress, prune) {
             // A prune has the repository to itself, so nothing can have moved the data.
             Err(OperationError::Restic(error)) if error.suggests_damage() => {
@@ -76,7 +76,7 @@ impl Client<'_> {
     }
 
     /// Removes snapshots, and leaves their data to a prune.
-    pub(super) fn forget(&self, ids: &BTreeSet<String>, progress: &Progress) -> Result<(), OperationError> {
+    pub(super) fn forget(&self, ids: &BTreeSet<String>, progress: &VolumeProgress) -> Result<(), OperationError> {
         if ids.is_empty() {
             return Ok(());
         }
@@ -99,7 +99,7 @@ impl Client<'_> {
     /// Runs `attempt`. If a lock is in its way, removes those of processes that have died, and runs it once more.
     pub(super) fn without_stale_locks<T>(
         &self,
-        progress: &Progress,
+        progress: &VolumeProgress,
         attempt: impl Fn() -> Result<T, OperationError>,
     ) -> Result<T, OperationError> {
         match attempt() {
@@ -116,12 +116,12 @@ impl Client<'_> {
 
     /// Returns whether a host of another cluster uses the repository under this host's name. `restic unlock` would take
     /// that host's locks for those of local processes that have died.
-    fn has_namesake(&self, progress: &Progress) -> Result<bool, OperationError> {
+    fn has_namesake(&self, progress: &VolumeProgress) -> Result<bool, OperationError> {
         Ok(self.clusters_with_this_host(progress)?.iter().any(|cluster| *cluster != self.cluster.to_string()))
     }
 
     /// Lets [`Self::has_namesake`] find this host on any namesake, before this host's first backup holds a lock for long.
-    pub(super) fn introduce_to_namesakes(&self, progress: &Progress) -> Result<(), OperationError> {
+    pub(super) fn introduce_to_namesakes(&self, progress: &VolumeProgress) -> Result<(), OperationError> {
         let clusters = self.clusters_with_this_host(progress)?;
         if clusters.is_empty() || clusters.contains(&self.cluster.to_string()) {
             return Ok(());
@@ -129,7 +129,7 @@ impl Client<'_> {
         let host = format!("--host={}", self.node);
         let tags = format!("--tag=blixard,cluster={}", self.cluster);
         let arguments = ["--stdin", "--stdin-filename=namesake", "--quiet", "--force", WAIT_FOR_LOCK, &host, &tags];
-        let mut restic = self.spawn("backup", &arguments, Stream::Input, progress)?;
+        let mut restic = self.spawn("backup", &arguments, DataStream::Input, progress)?;
         match writeln!(restic, "{} of cluster {} uses this repository.", self.node, self.cluster) {
             Ok(()) => restic.wait(),
             Err(error) => Err(restic.abort(&error).into()),
@@ -137,14 +137,14 @@ impl Client<'_> {
     }
 
     /// Returns the clusters in which a host of this name has made a snapshot.
-    fn clusters_with_this_host(&self, progress: &Progress) -> Result<BTreeSet<String>, OperationError> {
+    fn clusters_with_this_host(&self, progress: &VolumeProgress) -> Result<BTreeSet<String>, OperationError> {
         let arguments = [NO_LOCK, "--tag=blixard", &format!("--host={}", self.node)];
-        let snapshots = self.query::<Snapshot>("snapshots", &arguments, progress)?.items;
+        let snapshots = self.query::<ResticSnapshot>("snapshots", &arguments, progress)?.items;
         Ok(snapshots.iter().filter_map(|snapshot| snapshot.tag("cluster")).map(str::to_owned).collect())
     }
 
     /// Returns whether a lock other than that of `holder` has this host's name.
-    fn has_other_local_lock(&self, holder: &str, progress: &Progress) -> Result<bool, OperationError> {
+    fn has_other_local_lock(&self, holder: &str, progress: &VolumeProgress) -> Result<bool, OperationError> {
         let mut local = 0;
         for id in self.ids("locks", progress)? {
             // A lock that cannot be read may just have been replaced by a fresh one.
@@ -155,18 +155,18 @@ impl Client<'_> {
     }
 
     /// Returns whether `restic unlock` must wait until a lock has expired. It skips the locks that cannot be read.
-    fn has_lock_with_reused_pid(&self, progress: &Progress) -> Result<bool, OperationError> {
+    fn has_lock_with_reused_pid(&self, progress: &VolumeProgress) -> Result<bool, OperationError> {
         let mut locks = self.ids("locks", progress)?.into_iter().filter_map(|id| self.read_lock(&id, progress));
         Ok(locks.any(|lock| lock.endangers_process(jiff::Timestamp::now())))
     }
 
-    fn read_lock(&self, id: &str, progress: &Progress) -> Option<Lock> {
+    fn read_lock(&self, id: &str, progress: &VolumeProgress) -> Option<Lock> {
         let printed = self.run("cat", &["lock", id, NO_LOCK], progress).ok()?;
         Some(serde_json::from_slice(&printed).unwrap_or_default())
     }
 
     /// Returns the names of the repository's files of one kind.
-    pub(super) fn ids(&self, kind: &str, progress: &Progress) -> Result<BTreeSet<String>, OperationError> {
+    pub(super) fn ids(&self, kind: &str, progress: &VolumeProgress) -> Result<BTreeSet<String>, OperationError> {
         let listed = self.run("list", &[kind, NO_LOCK], progress)?;
         Ok(String::from_utf8_lossy(&listed).lines().map(str::to_owned).collect())
     }
@@ -175,15 +175,20 @@ impl Client<'_> {
         &self,
         command: &'static str,
         arguments: &[&str],
-        progress: &Progress,
-    ) -> Result<Response<T>, OperationError> {
+        progress: &VolumeProgress,
+    ) -> Result<ResticResponse<T>, OperationError> {
         let mut restic = self.start(command, &[&["--json"], arguments].concat(), progress)?;
         let parsed = serde_json::from_slice::<Option<_>>(&restic.output()?);
         let items = parsed.map_err(|source| ResticError::Output { command, source })?.unwrap_or_default();
-        Ok(Response { items, has_warnings: restic.complaint().is_some() })
+        Ok(ResticResponse { items, has_warnings: restic.complaint().is_some() })
     }
 
-    fn run(&self, command: &'static str, arguments: &[&str], progress: &Progress) -> Result<Vec<u8>, OperationError> {
+    fn run(
+        &self,
+        command: &'static str,
+        arguments: &[&str],
+        progress: &VolumeProgress,
+    ) -> Result<Vec<u8>, OperationError> {
         self.start(command, arguments, progress)?.output()
     }
 
@@ -192,19 +197,19 @@ impl Client<'_> {
         &self,
         command: &'static str,
         arguments: &[&str],
-        progress: &'p Progress,
+        progress: &'p VolumeProgress,
     ) -> Result<Process<'p>, ResticError> {
         // By default, restic waits silently for five minutes if a server accepts a request and never responds.
         let arguments = [&["--stuck-request-timeout=30s"], arguments].concat();
-        self.spawn(command, &arguments, Stream::Output, progress).map(Process::limit_retries)
+        self.spawn(command, &arguments, DataStream::Output, progress).map(Process::limit_retries)
     }
 
     pub(super) fn spawn<'p>(
         &self,
         command: &'static str,
         arguments: &[&str],
-        stream: Stream,
-        progress: &'p Progress,
+        stream: DataStream,
+        progress: &'p VolumeProgress,
     ) -> Result<Process<'p>, ResticError> {
         let mut restic = self.command();
         restic.arg(command).args(arguments);

@@ -9,16 +9,16 @@ use blixard_model::types::{ClusterId, InstanceId};
 use data_encoding::BASE64URL_NOPAD;
 use serde::Deserialize;
 
-use super::client::{Client, NO_LOCK};
-use crate::backup::catalog::{BackupMetadata, Entry, is_timestamp};
+use super::client::{NO_LOCK, ResticClient};
+use crate::backup::catalog::{BackupMetadata, CatalogEntry, is_timestamp};
 use crate::backup::error::OperationError;
-use crate::volumes::progress::Progress;
+use crate::volumes::progress::VolumeProgress;
 
 /// The number of snapshot ids on one command line.
 const MAX_IDS: usize = 1024;
 
 #[derive(Deserialize)]
-pub struct Snapshot {
+pub struct ResticSnapshot {
     pub id: String,
     paths: Vec<String>,
     #[serde(default)]
@@ -32,7 +32,7 @@ struct Summary {
     total_files_processed: u64,
 }
 
-impl Snapshot {
+impl ResticSnapshot {
     pub fn tag(&self, key: &str) -> Option<&str> {
         self.tags.iter().find_map(|tag| tag.strip_prefix(key)?.strip_prefix('='))
     }
@@ -45,7 +45,7 @@ impl Snapshot {
 
 #[derive(Default)]
 pub struct Listing {
-    pub snapshots: Vec<Snapshot>,
+    pub snapshots: Vec<ResticSnapshot>,
     /// The snapshots that restic cannot load. Any of them may be the latest backup of any instance.
     pub unreadable: Vec<String>,
 }
@@ -80,10 +80,10 @@ pub fn all_tags(name: &str, metadata: &BackupMetadata) -> String {
 
 /// Lists an instance's snapshots with these `options`.
 pub fn list(
-    client: &Client<'_>,
+    client: &ResticClient<'_>,
     instance: &InstanceId,
     options: &[&str],
-    progress: &Progress,
+    progress: &VolumeProgress,
 ) -> Result<Listing, OperationError> {
     // Depending on its version, restic skips a snapshot that it cannot load, or fails.
     match client.query("snapshots", &[options, &[&instance_tags(instance)]].concat(), progress) {
@@ -108,8 +108,13 @@ pub fn list(
 }
 
 /// Adds the snapshots with these `ids` to the listing, and bisects them if restic fails on one.
-fn load(client: &Client<'_>, ids: &[&str], listing: &mut Listing, progress: &Progress) -> Result<(), OperationError> {
-    let loaded = match client.query::<Snapshot>("snapshots", &[&[NO_LOCK], ids].concat(), progress) {
+fn load(
+    client: &ResticClient<'_>,
+    ids: &[&str],
+    listing: &mut Listing,
+    progress: &VolumeProgress,
+) -> Result<(), OperationError> {
+    let loaded = match client.query::<ResticSnapshot>("snapshots", &[&[NO_LOCK], ids].concat(), progress) {
         Ok(response) => response.items,
         Err(OperationError::Restic(error)) if error.suggests_damage() && ids.len() > 1 => {
             return ids.chunks(ids.len().div_ceil(2)).try_for_each(|half| load(client, half, listing, progress));
@@ -124,7 +129,7 @@ fn load(client: &Client<'_>, ids: &[&str], listing: &mut Listing, progress: &Pro
 }
 
 /// Groups snapshots into backups. A snapshot without valid tags is not ours, and is ignored.
-pub fn group(snapshots: Vec<Snapshot>) -> Vec<Group> {
+pub fn group(snapshots: Vec<ResticSnapshot>) -> Vec<Group> {
     let mut groups = BTreeMap::new();
     for snapshot in snapshots {
         let Some(name) = snapshot.tag("backup").filter(|name| is_timestamp(name)) else { continue };
@@ -149,7 +154,7 @@ pub fn group(snapshots: Vec<Snapshot>) -> Vec<Group> {
 }
 
 /// Returns the complete backups. Clusters on one schedule may choose the same name, which only the `own` one keeps.
-pub fn entries(groups: &[Group], own: ClusterId) -> Vec<Entry> {
+pub fn entries(groups: &[Group], own: ClusterId) -> Vec<CatalogEntry> {
     let complete = || groups.iter().filter(|group| group.is_complete());
     let entry = |group: &Group| {
         let is_namesake = |other: &Group| other.name == group.name && other.metadata.cluster != group.metadata.cluster;
@@ -160,7 +165,7 @@ pub fn entries(groups: &[Group], own: ClusterId) -> Vec<Entry> {
             }
             _ => group.name.clone(),
         };
-        Entry::new(name, group.metadata.clone())
+        CatalogEntry::new(name, group.metadata.clone())
     };
     complete().map(entry).collect()
 }

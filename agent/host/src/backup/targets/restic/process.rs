@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::error::{ResticError, says_missing};
 use crate::backup::error::OperationError;
-use crate::volumes::progress::Progress;
+use crate::volumes::progress::VolumeProgress;
 
 /// The interval at which a transfer that makes no progress checks for cancellation.
 const STALL_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,7 +33,7 @@ const MAX_OUTPUT_BYTES: u64 = 256 << 20;
 
 /// Which of restic's standard streams carries data.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stream {
+pub(super) enum DataStream {
     Input,
     Output,
 }
@@ -44,7 +44,7 @@ pub(super) struct Process<'a> {
     child: Child,
     data: UnixStream,
     errors: File,
-    progress: &'a Progress,
+    progress: &'a VolumeProgress,
     /// The time from which a retry counts as a failure.
     retry_deadline: Option<Instant>,
 }
@@ -59,8 +59,8 @@ impl<'a> Process<'a> {
     pub(super) fn spawn(
         command: &'static str,
         mut restic: Command,
-        stream: Stream,
-        progress: &'a Progress,
+        stream: DataStream,
+        progress: &'a VolumeProgress,
     ) -> Result<Self, ResticError> {
         let spawn = || -> io::Result<Self> {
             let (data, mut theirs) = UnixStream::pair()?;
@@ -69,7 +69,7 @@ impl<'a> Process<'a> {
             // The kernel may grant less, which only costs more context switches.
             set_socket_send_buffer_size(&data, SEND_BUFFER_BYTES)?;
             let errors = File::from(memfd_create("restic-errors", MemfdFlags::CLOEXEC)?);
-            if stream == Stream::Input {
+            if stream == DataStream::Input {
                 theirs.write_all(b"?")?;
                 restic.stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
             } else {

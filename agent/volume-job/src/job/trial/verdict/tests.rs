@@ -5,11 +5,11 @@ use blixard_host::volumes::progress::Cancelled;
 use super::*;
 
 /// A verdict, or the message of the error that leaves a test without one.
-type Judged = Result<Verdict, String>;
+type Judged = Result<TrialVerdict, String>;
 
 /// Judges a rehearsal. Without a `control`, any would do.
 fn rehearsal(boot: Boot, control: Option<Boot>) -> Judged {
-    of_rehearsal(boot, control.unwrap_or_else(|| Err(CopyError::NoCheck.into()))).map_err(|error| error.to_string())
+    of_rehearsal(boot, control.unwrap_or_else(|| Err(TestCopyError::NoCheck.into()))).map_err(|error| error.to_string())
 }
 
 /// Judges a boot test. Without a `control`, none may be booted.
@@ -25,13 +25,13 @@ fn strings(texts: &[&str]) -> Vec<String> {
     texts.iter().map(ToString::to_string).collect()
 }
 
-fn ready(broken: &[&str]) -> Readiness {
-    Readiness::Ready(strings(broken).into_iter().collect())
+fn ready(broken: &[&str]) -> TrialReadiness {
+    TrialReadiness::Ready(strings(broken).into_iter().collect())
 }
 
 /// Returns the failure of the tested copy.
-fn unready(units: &[&str]) -> Failure {
-    Failure {
+fn unready(units: &[&str]) -> TrialFailure {
+    TrialFailure {
         reason: "the copy is not ready".to_owned(),
         units: strings(units),
         log: strings(&["copy's log"]),
@@ -39,8 +39,8 @@ fn unready(units: &[&str]) -> Failure {
     }
 }
 
-fn unready_control(units: &[&str]) -> Failure {
-    Failure {
+fn unready_control(units: &[&str]) -> TrialFailure {
+    TrialFailure {
         reason: "the control is not ready".to_owned(),
         units: strings(units),
         log: strings(&["control's log"]),
@@ -53,11 +53,11 @@ fn cancelled() -> JobError {
 }
 
 fn renamed() -> JobError {
-    CopyError::Renamed { old: "old.img".to_owned(), new: "new.img".to_owned() }.into()
+    TestCopyError::Renamed { old: "old.img".to_owned(), new: "new.img".to_owned() }.into()
 }
 
 fn unreadable() -> JobError {
-    CopyError::Lost(ViewLost::Unreadable { image: "data.img".to_owned(), cause: "I/O error".to_owned() }).into()
+    TestCopyError::Lost(ViewLost::Unreadable { image: "data.img".to_owned(), cause: "I/O error".to_owned() }).into()
 }
 
 fn damaged() -> JobError {
@@ -68,10 +68,10 @@ fn damaged() -> JobError {
 fn interruptions() -> Vec<JobError> {
     vec![
         cancelled(),
-        CopyError::DiskFull.into(),
-        CopyError::NoVolumes.into(),
-        CopyError::Lost(ViewLost::Preempted).into(),
-        CopyError::Lost(ViewLost::Stopped).into(),
+        TestCopyError::DiskFull.into(),
+        TestCopyError::NoVolumes.into(),
+        TestCopyError::Lost(ViewLost::Preempted).into(),
+        TestCopyError::Lost(ViewLost::Stopped).into(),
         JobError::Aborted("its hypervisor was killed".to_owned()),
     ]
 }
@@ -79,23 +79,27 @@ fn interruptions() -> Vec<JobError> {
 #[test]
 fn a_boot_ends_when_its_guest_is_ready_is_unready_or_exits() {
     let result = |report| boot_result(report).map(Result::unwrap);
-    assert_eq!(result(Report::Ready), Some(ready(&[])));
-    assert_eq!(result(Report::Unready(unready(&["db"]))), Some(Readiness::Failed(unready(&["db"]))));
-    assert_eq!(result(Report::Exited(unready(&[]))), Some(Readiness::Failed(unready(&[]))));
-    for report in [Report::Started { has_network: true }, Report::Listening, Report::Waiting("refused".to_owned())] {
+    assert_eq!(result(SandboxReport::Ready), Some(ready(&[])));
+    assert_eq!(result(SandboxReport::Unready(unready(&["db"]))), Some(TrialReadiness::Failed(unready(&["db"]))));
+    assert_eq!(result(SandboxReport::Exited(unready(&[]))), Some(TrialReadiness::Failed(unready(&[]))));
+    for report in [
+        SandboxReport::Started { has_network: true },
+        SandboxReport::Listening,
+        SandboxReport::Waiting("refused".to_owned()),
+    ] {
         assert_eq!(result(report), None);
     }
 }
 
 #[test]
 fn a_guest_without_a_readiness_check_neither_passes_nor_fails() {
-    assert!(matches!(boot_result(Report::Unchecked), Some(Err(JobError::Copy(CopyError::NoCheck)))));
+    assert!(matches!(boot_result(SandboxReport::Unchecked), Some(Err(JobError::Copy(TestCopyError::NoCheck)))));
 }
 
 #[test]
 fn a_ready_copy_passes_without_a_control() {
     for judge in BOTH {
-        assert_eq!(judge(Ok(ready(&[])), None), Ok(Verdict::Passed));
+        assert_eq!(judge(Ok(ready(&[])), None), Ok(TrialVerdict::Passed));
     }
 }
 
@@ -104,8 +108,8 @@ fn a_failure_counts_if_the_control_is_ready() {
     for judge in BOTH {
         for failure in [unready(&[]), unready(&["db"])] {
             assert_eq!(
-                judge(Ok(Readiness::Failed(failure.clone())), Some(Ok(ready(&[])))),
-                Ok(Verdict::Failed(failure))
+                judge(Ok(TrialReadiness::Failed(failure.clone())), Some(Ok(ready(&[])))),
+                Ok(TrialVerdict::Failed(failure))
             );
         }
     }
@@ -121,8 +125,8 @@ fn a_failure_counts_if_the_control_has_another() {
             (unready(&["acme", "db"]), unready_control(&["acme"])),
         ] {
             assert_eq!(
-                judge(Ok(Readiness::Failed(failure.clone())), Some(Ok(Readiness::Failed(control)))),
-                Ok(Verdict::Failed(failure))
+                judge(Ok(TrialReadiness::Failed(failure.clone())), Some(Ok(TrialReadiness::Failed(control)))),
+                Ok(TrialVerdict::Failed(failure))
             );
         }
     }
@@ -137,8 +141,8 @@ fn a_failure_proves_nothing_if_the_control_has_it_too_and_keeps_its_own_log() {
             (unready(&[]), unready_control(&[])),
         ] {
             assert_eq!(
-                judge(Ok(Readiness::Failed(failure.clone())), Some(Ok(Readiness::Failed(control)))),
-                Ok(Verdict::ControlFailed(failure))
+                judge(Ok(TrialReadiness::Failed(failure.clone())), Some(Ok(TrialReadiness::Failed(control)))),
+                Ok(TrialVerdict::ControlFailed(failure))
             );
         }
     }
@@ -147,27 +151,27 @@ fn a_failure_proves_nothing_if_the_control_has_it_too_and_keeps_its_own_log() {
 #[test]
 fn a_backup_boots_again_if_its_broken_units_do_not_keep_the_control_from_being_ready() {
     let boot_backup = |excused: BTreeSet<String>| {
-        Ok(if excused.contains("acme") { ready(&["acme"]) } else { Readiness::Failed(unready(&["acme"])) })
+        Ok(if excused.contains("acme") { ready(&["acme"]) } else { TrialReadiness::Failed(unready(&["acme"])) })
     };
-    assert_eq!(of_boot_test(boot_backup, |excused| Ok(Readiness::Ready(excused))).unwrap(), Verdict::Passed);
-    assert_eq!(of_boot_test(boot_backup, |_| Ok(ready(&[]))).unwrap(), Verdict::Failed(unready(&["acme"])));
+    assert_eq!(of_boot_test(boot_backup, |excused| Ok(TrialReadiness::Ready(excused))).unwrap(), TrialVerdict::Passed);
+    assert_eq!(of_boot_test(boot_backup, |_| Ok(ready(&[]))).unwrap(), TrialVerdict::Failed(unready(&["acme"])));
 }
 
 #[test]
 fn a_control_that_cannot_boot_fails_a_rehearsal_but_leaves_a_backup_untested() {
-    let boot = || Ok(Readiness::Failed(unready(&["db"])));
-    let control = || Some(Err(CopyError::NoVolumes.into()));
+    let boot = || Ok(TrialReadiness::Failed(unready(&["db"])));
+    let control = || Some(Err(TestCopyError::NoVolumes.into()));
     let reason = "the copy is not ready; the control has no result: its volumes are not on this host".to_owned();
 
     assert_eq!(boot_test(boot(), control()), Err(reason.clone()));
-    assert_eq!(rehearsal(boot(), control()), Ok(Verdict::Failed(Failure { reason, ..unready(&["db"]) })));
+    assert_eq!(rehearsal(boot(), control()), Ok(TrialVerdict::Failed(TrialFailure { reason, ..unready(&["db"]) })));
 }
 
 #[test]
 fn a_cancellation_during_the_control_leaves_no_verdict() {
     for judge in BOTH {
         assert_eq!(
-            judge(Ok(Readiness::Failed(unready(&["db"]))), Some(Err(cancelled()))),
+            judge(Ok(TrialReadiness::Failed(unready(&["db"]))), Some(Err(cancelled()))),
             Err(cancelled().to_string())
         );
     }
@@ -201,7 +205,7 @@ fn a_system_that_would_not_find_a_volume_fails_its_rehearsal_without_a_control()
 
 #[test]
 fn a_backup_that_the_system_would_not_use_is_not_tested() {
-    for error in [renamed(), CopyError::UnusedBackup.into()] {
+    for error in [renamed(), TestCopyError::UnusedBackup.into()] {
         let message = error.to_string();
         assert_eq!(boot_test(Err(error), None), Err(message));
     }
@@ -221,16 +225,16 @@ fn a_backup_that_cannot_be_read_fails_without_a_control_and_needs_a_verification
 #[test]
 fn unreadable_present_data_is_blamed_on_neither_the_new_system_nor_the_backup() {
     assert_eq!(rehearsal(Err(unreadable()), None), Err(unreadable().to_string()));
-    assert!(boot_test(Ok(Readiness::Failed(unready(&["db"]))), Some(Err(unreadable()))).is_err());
+    assert!(boot_test(Ok(TrialReadiness::Failed(unready(&["db"]))), Some(Err(unreadable()))).is_err());
 }
 
 #[test]
 fn only_a_lasting_obstacle_makes_backups_untestable() {
-    for lasting in [CopyError::ControlFailed(String::new()), CopyError::NoCheck, Obstacle::HugePages.into()] {
+    for lasting in [TestCopyError::ControlFailed(String::new()), TestCopyError::NoCheck, Obstacle::HugePages.into()] {
         let error = JobError::from(lasting);
         assert!(is_untestable(&error), "{error}");
     }
-    for error in interruptions().into_iter().chain([CopyError::Failed(String::new()).into()]) {
+    for error in interruptions().into_iter().chain([TestCopyError::Failed(String::new()).into()]) {
         assert!(!is_untestable(&error), "{error}");
     }
 }
