@@ -156,7 +156,7 @@ def deploy(hosts: list[Host], flake: Flake, locks: Locks, arguments: argparse.Na
         if any(declared.declared_path(host, manifest) != manifest for host, manifest in manifests.items()):
             print("warning: the changes of --vm outlast the reboot, because the new systems declare the same VMs as before")
         print("Reboot the hosts. In a running cluster, `blixard rollout reboot` does that one host at a time.")
-        print("If this upgrade skips a release of Blixard, reboot them all at once instead: no VM starts on them before that.")
+        print("If this upgrade skips a release of Blixard, reboot them all at once instead.")
         return
 
     # A failed switch returns to the previous system, so an amendment that both share is removed last. Every host offers its
