@@ -78,9 +78,10 @@ pub fn password_hash(typed: &str) -> Hash {
 /// # Errors
 /// `Read` or `Malformed`.
 pub fn client(path: &Path) -> Result<ClientConfig, UserError> {
-    let read = input::read_text(path, limits::KEY_FILE);
-    let text = read.map_err(|source| UserError::Read { path: path.to_owned(), source })?;
-    client_of(&text).map_err(|reason| UserError::Malformed { path: path.to_owned(), reason })
+    let read = input::read_decoded(path, limits::KEY_FILE);
+    let bytes = read.map_err(|source| UserError::Read { path: path.to_owned(), source })?;
+    // The credentials are ASCII, so a note beside them may have any encoding.
+    client_of(&String::from_utf8_lossy(&bytes)).map_err(|reason| UserError::Malformed { path: path.to_owned(), reason })
 }
 
 fn client_of(text: &str) -> Result<ClientConfig, &'static str> {
@@ -120,6 +121,7 @@ mod tests {
         for text in [file.replace('\n', "\r\n"), file.replace('\n', " \n\t"), format!("\u{feff}{}", file.trim_end())] {
             assert_eq!(client(in_file(text.as_bytes()).path()).err().map(|error| error.to_string()), None, "{text}");
         }
+        assert!(client(in_file(&[b"J\xf6rg's laptop\n", file.as_bytes()].concat()).path()).is_ok());
         assert_eq!(password_hash(&password.to_uppercase().replace('-', " ")), password_hash(&password));
         assert_ne!(password_hash(&password[1..]), password_hash(&password));
     }
