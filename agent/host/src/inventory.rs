@@ -5,12 +5,14 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use blixard_model::types::{Hypervisor, Resources};
-use procfs::{CpuInfo, Current as _, Meminfo, ProcError};
+use procfs::{CpuInfo, Current as _, ProcError};
 
+use self::meminfo::Meminfo;
 use crate::files::space::Space;
 
 mod cpu;
 pub mod devices;
+mod meminfo;
 pub mod persistence;
 mod usage;
 
@@ -58,6 +60,8 @@ pub struct Machine {
 pub enum InventoryError {
     #[error("cannot read {path}\nhint: check that /proc is mounted")]
     Read { path: &'static str, source: ProcError },
+    #[error("cannot find MemTotal in /proc/meminfo")]
+    Memory,
     #[error("cannot count this host's CPUs\nhint: set resources.cpus")]
     Cpus { source: io::Error },
     #[error("cannot get the size of the file system at {}\nhint: check that the directory exists", path.display())]
@@ -129,7 +133,7 @@ pub fn machine(data_dir: &Path) -> Result<Machine, InventoryError> {
     Ok(Machine {
         resources: Resources {
             cpus: u32::try_from(cpus.get()).unwrap_or(u32::MAX),
-            memory_mib: memory_mib(meminfo()?.mem_total, &fs::read_to_string(ZFS_CACHE).unwrap_or_default()),
+            memory_mib: memory_mib(Meminfo::read()?.total_bytes, &fs::read_to_string(ZFS_CACHE).unwrap_or_default()),
             disk_mib: stat_disk(data_dir)?.bytes >> 20,
         },
         system: system(),
@@ -140,7 +144,7 @@ pub fn machine(data_dir: &Path) -> Result<Machine, InventoryError> {
 
 /// Returns the size of the pools of huge pages, whether or not they are in use. It is part of [`Machine::resources`].
 pub fn huge_page_pool_mib() -> u64 {
-    meminfo().ok().and_then(|memory| memory.hugetlb).unwrap_or(0) >> 20
+    Meminfo::read().map_or(0, |memory| memory.huge_page_bytes >> 20)
 }
 
 /// Returns the free bytes on the file system that contains `dir`.
@@ -154,10 +158,6 @@ pub fn free_bytes(dir: &Path) -> Result<u64, InventoryError> {
 /// Returns the Nix system name of this build.
 pub fn system() -> String {
     format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS)
-}
-
-fn meminfo() -> Result<Meminfo, InventoryError> {
-    Meminfo::current().map_err(|source| InventoryError::Read { path: Meminfo::PATH, source })
 }
 
 /// Returns total memory minus the ZFS ARC limit, because ZFS releases its cache too slowly for a starting VM. An unset

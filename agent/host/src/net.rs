@@ -8,7 +8,6 @@ pub mod guests;
 pub mod host_addresses;
 pub mod link;
 pub mod macvtap;
-pub mod proc_table;
 pub mod start;
 pub mod tap;
 pub mod user_networks;

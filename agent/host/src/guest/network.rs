@@ -9,12 +9,11 @@ use std::{fs, io};
 use blixard_model::types::{CheckMethod, HealthCheck, InstanceId};
 use blixard_model::unit::{GuestAccess, VmUnit};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use procfs::net::ArpEntries;
 use tokio::net::TcpStream;
 
 use crate::guest::exec::{GuestStream, network_port};
+use crate::net::guests;
 use crate::net::link::{self, link_local_address};
-use crate::net::{guests, proc_table};
 use crate::run_dir::{InstalledVm, RunDir};
 use crate::runner::Runner;
 
@@ -193,14 +192,14 @@ fn sum_counter(taps: &[String], counter: &str) -> Option<u64> {
 /// Discovers the addresses of the guest behind `taps`: its IPv4 addresses in the host's ARP cache, and its IPv6
 /// link-local addresses.
 fn discover_addresses(taps: &[String], links: &Path) -> Vec<SocketAddr> {
-    let arp_table = proc_table::read("/proc/net/arp");
+    let arp_table = fs::read_to_string("/proc/net/arp").unwrap_or_default();
 
     let mut from_arp = Vec::new();
     let mut link_local = Vec::new();
     for tap in taps {
         let Some(port) = BridgePort::read(&links.join(tap)) else { continue };
         for mac in port.macs {
-            from_arp.extend(arp_lookup(mac, &arp_table).into_iter().map(|ip| SocketAddr::new(ip, 0)));
+            from_arp.extend(arp_lookup(&format_mac(mac), &arp_table).into_iter().map(|ip| SocketAddr::new(ip, 0)));
             link_local.push(SocketAddr::V6(SocketAddrV6::new(link_local_address(mac), 0, 0, port.bridge_index)));
         }
     }
@@ -233,6 +232,10 @@ fn read_number(path: &Path, radix: u32) -> Option<u32> {
     u32::from_str_radix(text.trim().trim_start_matches("0x"), radix).ok()
 }
 
+fn format_mac(mac: Mac) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
 /// Returns the MAC addresses that a bridge has learned on `port`.
 fn macs_on_port(port: u16, table: &[u8]) -> Vec<Mac> {
     let (entries, _) = table.as_chunks::<FDB_ENTRY_BYTES>();
@@ -242,16 +245,16 @@ fn macs_on_port(port: u16, table: &[u8]) -> Vec<Mac> {
 }
 
 /// Returns the IP addresses of `mac` in the ARP table. Skips entries without flags, which no longer respond.
-fn arp_lookup(mac: Mac, arp_table: &[ArpEntries]) -> Vec<IpAddr> {
-    let entries = arp_table.iter().flat_map(|row| &row.0);
-    let matching = entries.filter(|entry| entry.hw_address == Some(mac) && !entry.flags.is_empty());
-    matching.map(|entry| entry.ip_address.into()).collect()
+///
+/// `procfs` would reject the whole table for the neighbour of a tunnel, which has no hardware address.
+fn arp_lookup(mac: &str, arp_table: &str) -> Vec<IpAddr> {
+    let rows = arp_table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let matching = rows.filter(|row| row.get(3) == Some(&mac) && row[2] != "0x0");
+    matching.filter_map(|row| row[0].parse().ok()).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use procfs::FromRead as _;
-
     use super::*;
 
     #[tokio::test]
@@ -295,13 +298,13 @@ mod tests {
         let entry = |mac: u8, port, is_local| [[2, 0, 0, 0, 1, mac, port, is_local], [0; 8]].concat();
         let table = [entry(1, 1, 1), entry(0xab, 2, 0), entry(3, 3, 0)].concat();
         assert_eq!(macs_on_port(2, &table), [[2, 0, 0, 0, 1, 0xab]]);
+        assert_eq!(format_mac([2, 0, 0, 0, 1, 0xab]), "02:00:00:00:01:ab");
         assert_eq!(macs_on_port(1, &table), [[0; 6]; 0], "the bridge's own address is ignored");
         let arp_table = "IP address       HW type     Flags       HW address            Mask     Device\n\
             192.168.1.99     0x1         0x0         02:00:00:00:01:ab     *        br0\n\
             192.168.1.100    0x1         0x2         02:00:00:00:01:ab     *        br0\n";
-        let arp_table = [ArpEntries::from_read(arp_table.as_bytes()).unwrap()];
-        assert_eq!(arp_lookup([2, 0, 0, 0, 1, 0xab], &arp_table), ["192.168.1.100".parse::<IpAddr>().unwrap()]);
-        assert_eq!(arp_lookup([2, 0, 0, 0, 1, 3], &arp_table), [] as [IpAddr; 0]);
+        assert_eq!(arp_lookup("02:00:00:00:01:ab", arp_table), ["192.168.1.100".parse::<IpAddr>().unwrap()]);
+        assert_eq!(arp_lookup("02:00:00:00:01:03", arp_table), [] as [IpAddr; 0]);
         assert_eq!(link_local_address([2, 0, 0, 0, 1, 0xab]).to_string(), "fe80::ff:fe00:1ab");
     }
 }

@@ -6,12 +6,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use blixard_model::unit::{DiskIo, HostUsage, Pressure};
-use procfs::{CpuTime, CurrentSI as _, KernelStats, parse_pressure_record};
+use procfs::{CpuTime, FromReadSI as _, KernelStats, ProcResult, parse_pressure_record};
 
-use super::{InventoryError, meminfo, stat_disk};
+use super::{InventoryError, Meminfo, stat_disk};
 
 /// The unit of a block device's statistics, whatever its sector size.
 const SECTOR_BYTES: u64 = 512;
+const STAT: &str = "/proc/stat";
 const DISKS: &str = "/sys/block";
 const LINKS: &str = "/sys/class/net";
 
@@ -20,9 +21,10 @@ const LINKS: &str = "/sys/class/net";
 /// # Errors
 /// Fails if a file in `/proc` or the disk's statistics cannot be read.
 pub fn usage(data_dir: &Path) -> Result<HostUsage, InventoryError> {
-    let memory = meminfo()?;
+    let memory = Meminfo::read()?;
     let disk = stat_disk(data_dir)?;
-    let kernel = KernelStats::current().map_err(|source| InventoryError::Read { path: KernelStats::PATH, source })?;
+    let kernel = fs::read_to_string(STAT).map_err(Into::into).and_then(|text| parse_stat(&text));
+    let kernel = kernel.map_err(|source| InventoryError::Read { path: STAT, source })?;
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     let links = external_links(Path::new(LINKS));
     let traffic = |counter: &str| links.iter().filter_map(|link| number(&link.join("statistics").join(counter))).sum();
@@ -31,8 +33,8 @@ pub fn usage(data_dir: &Path) -> Result<HostUsage, InventoryError> {
             + u64::try_from(now.tv_nsec).unwrap_or_default(),
         cpus: u32::try_from(kernel.cpu_time.len()).unwrap_or(u32::MAX),
         busy_ns: busy_ns(&kernel.total),
-        memory_bytes: memory.mem_total,
-        free_memory_bytes: memory.mem_available.unwrap_or_default(),
+        memory_bytes: memory.total_bytes,
+        free_memory_bytes: memory.available_bytes,
         disk_bytes: disk.bytes,
         free_disk_bytes: disk.free_bytes,
         received_bytes: traffic("rx_bytes"),
@@ -93,6 +95,12 @@ fn number(path: &Path) -> Option<u64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
+/// Parses `/proc/stat` up to its counts of processes. The kernel may briefly underflow those, which `procfs` rejects.
+fn parse_stat(text: &str) -> ProcResult<KernelStats> {
+    let times = text.split_once("procs_").map_or(text, |(times, _)| times);
+    KernelStats::from_read(times.as_bytes(), procfs::current_system_info())
+}
+
 /// Returns the time that is neither idle nor iowait. That of guests is part of the user time (`proc_stat(5)`).
 fn busy_ns(time: &CpuTime) -> u64 {
     let interrupted_ms: u64 = [time.irq_ms(), time.softirq_ms(), time.steal_ms()].into_iter().flatten().sum();
@@ -101,8 +109,6 @@ fn busy_ns(time: &CpuTime) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use procfs::FromReadSI as _;
-
     use super::*;
 
     #[test]
@@ -126,8 +132,8 @@ mod tests {
 
     #[test]
     fn busy_time_excludes_idle_and_iowait() {
-        let stat = "cpu  10 1 5 900 70 2 3 4 8 0\nctxt 1\nbtime 1\nprocesses 1\n";
-        let kernel = KernelStats::from_read(stat.as_bytes(), procfs::current_system_info()).unwrap();
+        let stat = "cpu  10 1 5 900 70 2 3 4 8 0\nctxt 1\nbtime 1\nprocesses 1\nprocs_blocked 18446744073709551615\n";
+        let kernel = parse_stat(stat).unwrap();
         assert_eq!(busy_ns(&kernel.total), 250_000_000);
         let usage = usage(Path::new("/")).unwrap();
         assert!(usage.cpus > 0 && usage.busy_ns > 0 && usage.free_memory_bytes < usage.memory_bytes, "{usage:?}");
