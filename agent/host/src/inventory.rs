@@ -144,7 +144,7 @@ pub fn machine(data_dir: &Path) -> Result<Machine, InventoryError> {
 
 /// Returns the size of the pools of huge pages, whether or not they are in use. It is part of [`Machine::resources`].
 pub fn huge_page_pool_mib() -> u64 {
-    Meminfo::read().map_or(0, |memory| memory.huge_page_bytes >> 20)
+    Meminfo::read().map_or(0, |memory| memory.huge_page_pool_mib)
 }
 
 /// Returns the free bytes on the file system that contains `dir`.

@@ -9,7 +9,7 @@ pub(super) struct Meminfo {
     pub total_bytes: u64,
     pub available_bytes: u64,
     /// The size of all pools of huge pages.
-    pub huge_page_bytes: u64,
+    pub huge_page_pool_mib: u64,
 }
 
 impl Meminfo {
@@ -28,7 +28,7 @@ impl Meminfo {
         Some(Self {
             total_bytes: bytes("MemTotal:")?,
             available_bytes: bytes("MemAvailable:").unwrap_or(0),
-            huge_page_bytes: bytes("Hugetlb:").unwrap_or(0),
+            huge_page_pool_mib: bytes("Hugetlb:").unwrap_or(0) >> 20,
         })
     }
 }
@@ -39,8 +39,8 @@ mod tests {
 
     #[test]
     fn only_the_total_is_required_and_other_lines_do_not_matter() {
-        let memory = Meminfo::parse("MemTotal:  16 kB\nShadowCallStack:10373888 kB\nHugetlb: 2 kB\n").unwrap();
-        assert_eq!([memory.total_bytes, memory.available_bytes, memory.huge_page_bytes], [16384, 0, 2048]);
+        let memory = Meminfo::parse("MemTotal:  16 kB\nShadowCallStack:10373888 kB\nHugetlb: 2048 kB\n").unwrap();
+        assert_eq!([memory.total_bytes, memory.available_bytes, memory.huge_page_pool_mib], [16384, 0, 2]);
         assert!(Meminfo::parse("MemFree: 1 kB\n").is_none());
     }
 }
