@@ -39,6 +39,24 @@ OTHER_HOSTS = {
 PRELUDE = TESTS / "prelude.py"
 
 
+class TimeLimit:
+    """Ends a script that hangs. It begins again with each subtest, because the sum of many depends on the machine's speed."""
+
+    def __init__(self) -> None:
+        self.seconds = 0
+
+    def set(self, seconds: int) -> None:
+        """Sets the limit, or removes it with 0."""
+        self.seconds = seconds
+        self.restart()
+
+    def restart(self) -> None:
+        signal.alarm(self.seconds)
+
+
+TIME_LIMIT = TimeLimit()
+
+
 def prepare(scenarios: Sequence[str] = ()) -> None:
     """Download and build what a rig is made of. Outside, since there is no network inside."""
     scripts = [script(name) if name in claims() else MEASURED / f"{name}.py" for name in scenarios]
@@ -103,7 +121,7 @@ def _names(rig: Rig | KvmRig, claim: str) -> dict[str, Any]:
     return given | {
         "machines": rig.machines, "network": rig.network, "os": os, "subtest": subtest, "retry": retry,
         "start_all": rig.start_all, "join_all": lambda: [machine.wait_for_shutdown() for machine in rig.machines],
-        "example": example, "keep": lambda file: keep(claim, file), "scratch": RUN, "time_limit": signal.alarm,
+        "example": example, "keep": lambda file: keep(claim, file), "scratch": RUN, "time_limit": TIME_LIMIT.set,
         "http_get": http_get, "quantile": quantile, **rig.names(),
     }
 
@@ -111,6 +129,7 @@ def _names(rig: Rig | KvmRig, claim: str) -> dict[str, Any]:
 @contextlib.contextmanager
 def subtest(name: str) -> Iterator[None]:
     begun = time.monotonic()
+    TIME_LIMIT.restart()
     try:
         yield
     except BaseException:
@@ -166,21 +185,21 @@ def _run(title: str, rig: Rig | KvmRig, scripts: list[Path], names: dict[str, An
     print(title, flush=True)
 
     def too_long(*_: object) -> None:
-        raise Failure(f"it takes longer than it may (a scenario {rig.timeout} s, if it doesn't say otherwise)")
+        raise Failure(f"this step has exceeded its time limit of {TIME_LIMIT.seconds} s")
 
     signal.signal(signal.SIGALRM, too_long)
-    signal.alarm(rig.timeout)
+    TIME_LIMIT.set(rig.timeout)
     try:
         for script in (PRELUDE, *scripts):
             names["__file__"] = str(script)
             exec(compile(script.read_text(), script, "exec"), names)  # as one script, which is what NixOS makes of it
         rig.check()
     except BaseException as error:  # a failed `assert` of the scenario, Ctrl-C, and a bug of its own alike
-        signal.alarm(0)
+        TIME_LIMIT.set(0)
         _explain(title, error, rig, scripts)
         return False
     finally:
-        signal.alarm(0)
+        TIME_LIMIT.set(0)
         for machine in rig.machines:
             machine.pull_plug()
     print(f"  passed in {time.monotonic() - begun:.1f} s", flush=True)

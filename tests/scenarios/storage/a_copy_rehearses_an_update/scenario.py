@@ -57,7 +57,7 @@ def change_runner(runner, change):
 def rehearse(changed):
     """Returns the exit status, and the result for shop-0."""
     other.succeed(f"cat > /run/next.json <<'END'\n{json.dumps(changed)}\nEND")
-    code, output = other.execute("blixard plan --rehearse --vm shop --json /run/next.json", timeout=MAX_WAIT)
+    code, output = other.execute("blixard plan --rehearse --vm shop --json /run/next.json")
     (result,) = json.loads(output)["rehearsals"]
     return code, result
 
