@@ -158,7 +158,8 @@ with subtest("the host's own DNS server can listen on all addresses, and guests 
     for command in (lookup, "socat -u /dev/null TCP:10.80.0.1:53"):
         beta.wait_until_succeeds(command)
         beta.wait_until_succeeds(app.inside(command))
-    beta.succeed("systemctl is-active own-dns", "systemctl stop own-dns", "systemctl start systemd-resolved")
+    # A lookup may have activated systemd-resolved meanwhile, which has then turned its stub listener off.
+    beta.succeed("systemctl is-active own-dns", "systemctl stop own-dns", "systemctl restart systemd-resolved")
 
 with subtest("a DNS server that cannot start is reported until it can"):
     drop_ins = "/run/systemd/system/blixard-dns.service.d"
