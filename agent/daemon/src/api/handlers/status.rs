@@ -208,7 +208,7 @@ pub(crate) fn explain_unreachable(api: &ApiService, instances: &mut [proto::Expl
     Ok(())
 }
 
-/// Returns this host's reboot, if the host cannot register it. It starts no VM before that.
+/// Returns this host's reboot, if the host has not registered it. It starts no VM before that.
 pub(crate) fn unregistered_reboot(api: &ApiService, handle: &Handle) -> Result<Option<UnregisteredReboot>, Status> {
     let is_level_outdated = handle.outdated_level().is_some();
     let read = handle.read(|state, raft_status| {
@@ -219,7 +219,7 @@ pub(crate) fn unregistered_reboot(api: &ApiService, handle: &Handle) -> Result<O
         } else if is_level_outdated {
             Awaited::FeatureLevel
         } else {
-            return None;
+            Awaited::Registration
         };
         has_rebooted.then(|| UnregisteredReboot { host: member.name.to_string(), awaits })
     });

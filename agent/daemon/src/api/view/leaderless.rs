@@ -66,6 +66,8 @@ pub struct UnregisteredReboot {
 pub enum Awaited {
     Quorum,
     FeatureLevel,
+    /// Only the commit of its registration, which normally takes a moment.
+    Registration,
 }
 
 /// Shows that the lease and the instances of a host have ended with its reboot.
@@ -74,6 +76,7 @@ pub fn show_rebooted(reboot: &UnregisteredReboot, reply: &mut proto::StatusReply
     let hint = match reboot.awaits {
         Awaited::Quorum => "restore the quorum",
         Awaited::FeatureLevel => "upgrade the other hosts",
+        Awaited::Registration => "wait, or see `journalctl -u blixard` on that host",
     };
 
     for node in reply.nodes.iter_mut().filter(|node| node.name == host && node.lease() == Some(LeaseState::Armed)) {
@@ -110,6 +113,7 @@ fn show_pending(instance: &mut proto::Instance, awaits: Awaited) {
     let condition = match awaits {
         Awaited::Quorum => "without a quorum",
         Awaited::FeatureLevel => "at the cluster's feature level",
+        Awaited::Registration => "until it has registered",
     };
     instance.state = InstanceState::Pending.to_string();
     instance.since = 0;
