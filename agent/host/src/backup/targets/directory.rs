@@ -43,6 +43,8 @@ const METADATA_FILE: &str = "backup.json";
 const UNFINISHED: &str = "unfinished";
 const REMOVING: &str = ".removing";
 const LOCK_FILE: &str = ".lock";
+const PROBE_FILE: &str = ".probe";
+const PROBE_LINK: &str = ".probe-link";
 const SNAPSHOTS: &str = ".snapshots";
 const INCOMPLETE: &str = "has missing or extra pieces";
 const MAX_METADATA_BYTES: u64 = 1 << 20;
@@ -140,7 +142,8 @@ impl DirectoryStore {
     /// Removes what a killed writer has left.
     pub(crate) fn remove_leftovers(&self) -> Result<(), OperationError> {
         let remove = |name| ignore_missing(fs::remove_dir_all(self.path(name)));
-        [UNFINISHED, REMOVING].into_iter().try_for_each(remove).map_err(OperationError::writing(self.own_path()))
+        let removed = [UNFINISHED, REMOVING].into_iter().try_for_each(remove).and_then(|()| self.remove_probe());
+        removed.map_err(OperationError::writing(self.own_path()))
     }
 
     /// Reads the metadata of the backup `name`. Returns `None` if its directory is empty or has disappeared.
@@ -190,12 +193,17 @@ impl DirectoryStore {
     }
 
     /// Runs `test` on an empty file in the target, to find out what its file system supports.
+    ///
+    /// The file has no directory of its own, which could not always be removed: FUSE and NFS only rename a deleted file
+    /// until they learn that it is closed.
     fn probe<T>(&self, test: impl FnOnce(&Path, &File) -> io::Result<T>) -> io::Result<T> {
-        let directory = self.path(UNFINISHED);
-        let path = directory.join("probe");
-        fs::create_dir(&directory)?;
-        let result = File::create(&path).and_then(|file| test(&path, &file));
-        fs::remove_dir_all(&directory).and(result)
+        let path = self.path(PROBE_FILE);
+        let result = File::create_new(&path).and_then(|file| test(&path, &file));
+        self.remove_probe().and(result)
+    }
+
+    fn remove_probe(&self) -> io::Result<()> {
+        [PROBE_FILE, PROBE_LINK].into_iter().try_for_each(|name| ignore_missing(fs::remove_file(self.path(name))))
     }
 
     /// Returns whether the file system allocates the unwritten parts of a file, as exFAT does.
@@ -347,7 +355,7 @@ impl BackupStore for DirectoryStore {
         let mut base = if self.is_incremental { base } else { None };
         let mut warning = None;
         if self.is_incremental
-            && let Err(error) = self.probe(|path, _| fs::hard_link(path, path.with_extension("link")))
+            && let Err(error) = self.probe(|path, _| fs::hard_link(path, self.path(PROBE_LINK)))
         {
             base = None;
             warning =
