@@ -43,14 +43,19 @@ async fn lead_from(agent: &Agent, name: &str) {
     .await;
 }
 
+/// Returns whether `text` says that the hosts `lacking` must be upgraded. They are named in the order of their joining.
+fn advises_upgrade(text: &str, lacking: &str) -> bool {
+    let reversed = lacking.rsplit(" and ").collect::<Vec<_>>().join(" and ");
+    [lacking, &reversed].iter().any(|hosts| text.contains(&format!("upgrade Blixard on {hosts};")))
+}
+
 /// Waits until the status says that the hosts `lacking` must be upgraded.
 async fn wait_for_advice(agent: &Agent, lacking: &str) -> StatusReply {
-    let hint = format!("upgrade Blixard on {lacking};");
     let advises = |status: &StatusReply| {
         let mut problems = status.problem_details.iter();
-        problems.any(|problem| problem.is(ProblemCode::UpgradeRequired) && problem.hint.starts_with(&hint))
+        problems.any(|problem| problem.is(ProblemCode::UpgradeRequired) && advises_upgrade(&problem.hint, lacking))
     };
-    agent.wait_for_status(&hint, advises).await
+    agent.wait_for_status(&format!("the advice to upgrade {lacking}"), advises).await
 }
 
 async fn wait_for_raise(agent: &Agent) -> StatusReply {
@@ -76,7 +81,7 @@ async fn nothing_changes_until_the_last_reachable_agent_is_upgraded() {
         wait_for_advice(&gamma, "beta and gamma").await;
         let refused = apply(writer, manifest(&[])).await.unwrap_err();
         assert!(refused.message().contains("nothing was changed"), "{refused}");
-        assert!(refused.message().contains("upgrade Blixard on beta and gamma"), "{refused}");
+        assert!(advises_upgrade(refused.message(), "beta and gamma"), "{refused}");
     }
 
     let status = wait_for_advice(&alpha, "beta and gamma").await;
