@@ -196,19 +196,21 @@ fn is_alive(pid: u32) -> bool {
 }
 
 #[cfg(test)]
+#[path = "../../../testkit/src/alone.rs"]
+mod alone;
+
+#[cfg(test)]
 mod tests {
     use std::path::Path;
     use std::process::{Command, Stdio};
-    use std::sync::{Mutex, mpsc};
+    use std::sync::mpsc;
     use std::thread;
 
     use blixard_model::types::Generation;
 
+    use super::alone::is_alone_after_rerun;
     use super::*;
     use crate::run_dir::RunDir;
-
-    /// Held by each test that creates a `vcpu0`, because tests share their process.
-    static VCPU: Mutex<()> = Mutex::new(());
 
     /// Monitors this process as if it were the hypervisor.
     fn watch(dir: &Path, hypervisor: &str, now: Instant) -> GuestMonitor {
@@ -243,7 +245,9 @@ mod tests {
 
     #[test]
     fn a_new_vcpu_thread_is_a_reset_and_console_text_alone_is_not() {
-        let _exclusive = VCPU.lock();
+        if !is_alone_after_rerun() {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
@@ -265,7 +269,9 @@ mod tests {
 
     #[test]
     fn a_hypervisor_that_waits_for_its_shares_without_a_vcpu_has_been_reset() {
-        let _exclusive = VCPU.lock();
+        if !is_alone_after_rerun() {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         let start = Instant::now();
         let unshared = watch(dir.path(), "cloud-hypervisor", start);

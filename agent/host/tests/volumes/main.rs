@@ -17,5 +17,7 @@ mod restic;
 mod restores;
 mod truncated;
 // With a dependency on the test kit, every change to the daemon would rebuild all tests of this crate.
+#[path = "../../../testkit/src/alone.rs"]
+mod alone;
 #[path = "../../../testkit/src/skip.rs"]
 mod skip;

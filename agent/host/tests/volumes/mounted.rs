@@ -3,8 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::{env, thread};
+use std::process::Command;
 
 use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::OperationError;
@@ -17,6 +16,7 @@ use blixard_host::volumes::backup_history::BackupSchedule;
 use blixard_host::volumes::copy::disable_copy_on_write;
 use blixard_model::types::{Generation, Timestamp};
 
+use crate::alone::is_alone_after_rerun;
 use crate::host::{Host, new_host, text_of};
 use crate::skip::report_skipped;
 
@@ -79,23 +79,6 @@ impl Drop for Mount {
         // A process that another test has just forked may briefly hold a file there.
         run(Command::new("umount").arg("--lazy").arg(&self.0));
     }
-}
-
-/// Runs the current test again in a process of its own, unless this is that process. Returns whether it is.
-///
-/// A child that another test is spawning holds copies of all open descriptors, and so the space of deleted files.
-fn is_alone_after_rerun() -> bool {
-    const ALONE: &str = "BLIXARD_TEST_ALONE";
-    if env::var_os(ALONE).is_some() {
-        return true;
-    }
-    let mut rerun = Command::new(env::current_exe().unwrap());
-    rerun.args(["--exact", thread::current().name().unwrap()]).env(ALONE, "");
-    // The test may report there that it was skipped.
-    let output = rerun.stderr(Stdio::inherit()).output().unwrap();
-    let report = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && report.contains("1 passed"), "{report}");
-    false
 }
 
 fn fill(host: &Host, mib: usize) {
