@@ -10,6 +10,11 @@ use tonic::Status;
 
 use crate::api::{ApiCaller, ApiService, check_size, parse};
 
+const UNKNOWN_PASSWORD: &str = "no user of this cluster has this password: it is wrong or no longer valid; hint: copy it \
+                                from the file that `blixard user add` created";
+const UNKNOWN_CERTIFICATE: &str = "no user of this cluster has this certificate: the user was removed or never \
+                                   existed; hint: an admin can add a user with `blixard user add`";
+
 impl ApiService {
     pub(crate) async fn create_user(&self, request: proto::AddUserRequest) -> Result<proto::AddUserReply, Status> {
         let proto::User { name, role, expires, vms, .. } = request.limited_user.or(request.user).unwrap_or_default();
@@ -65,10 +70,10 @@ impl ApiService {
 
     pub(crate) async fn find_user(&self, request: proto::IdentifyRequest) -> Result<proto::User, Status> {
         let hash = parse(&request.hash)?;
-        let (proof, secret) = if request.is_password {
-            (CredentialHash::Password(hash), "password")
+        let (proof, unknown) = if request.is_password {
+            (CredentialHash::Password(hash), UNKNOWN_PASSWORD)
         } else {
-            (CredentialHash::Certificate(hash), "certificate")
+            (CredentialHash::Certificate(hash), UNKNOWN_CERTIFICATE)
         };
         self.await_fresh(request.freshness()).await?;
         match self.read(|state, _| state.user_by_credential(proof).map(|(name, user)| user_view(name, user)))? {
@@ -81,10 +86,7 @@ impl ApiService {
                 "the user {name} has expired; hint: an admin must run `blixard user rm {name}`, then `blixard user \
                  add {name} --role {role}`"
             ))),
-            None => Err(Status::unauthenticated(format!(
-                "no user of this cluster has this {secret}: the user was removed or never existed; hint: an admin \
-                 can add a user with `blixard user add`"
-            ))),
+            None => Err(Status::unauthenticated(unknown)),
         }
     }
 }
