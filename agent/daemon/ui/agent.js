@@ -1,7 +1,8 @@
 // Requests to the agent, and their bearer key: a user's password, or a key exchanged for a `blixard web` link.
 
-/** The name of the stored key, which first-request.js also uses. */
+/** The names of the stored key and of the id of the latest sign-out, which first-request.js also uses. */
 const KEY = "blixard-key";
+const SIGN_OUT = "blixard-sign-out";
 const RETRY_DELAY_MS = 1000;
 
 /** An error response from the agent. */
@@ -13,8 +14,6 @@ export class AgentError extends Error {
   }
 }
 
-const key = () => sessionStorage.getItem(KEY) ?? localStorage.getItem(KEY);
-
 export function forgetKey() {
   sessionStorage.removeItem(KEY);
   localStorage.removeItem(KEY);
@@ -23,6 +22,9 @@ export function forgetKey() {
 /** @param {string} typed @param {boolean} outlivesTab */
 export function storeKey(typed, outlivesTab) {
   forgetKey();
+  const latestSignOut = localStorage.getItem(SIGN_OUT);
+  if (latestSignOut === null) sessionStorage.removeItem(SIGN_OUT);
+  else sessionStorage.setItem(SIGN_OUT, latestSignOut);
   (outlivesTab ? localStorage : sessionStorage).setItem(KEY, typed.replace(/[^a-z0-9]/gi, ""));
 }
 
@@ -32,18 +34,21 @@ const tabs = new BroadcastChannel(KEY);
 /** Exchanges the key with the other tabs. @param {() => void} received called if this tab had no key, and now has one */
 export function shareKey(received) {
   tabs.onmessage = ({ data }) => {
-    if (data.wantsKey && key()) tabs.postMessage({ key: key() });
+    if (data.wantsKey && storedKey()) tabs.postMessage({ key: storedKey() });
     if (data.signsOut) leave();
-    if (data.key && !key()) {
+    if (data.key && !storedKey()) {
       storeKey(data.key, false);
       received();
     }
   };
-  if (!key()) tabs.postMessage({ wantsKey: true });
+  if (!storedKey()) tabs.postMessage({ wantsKey: true });
+  // Back can restore a page as it was, with the cluster still on display.
+  addEventListener("pageshow", ({ persisted }) => persisted && !storedKey() && location.reload());
 }
 
 /** Signs out all tabs, because any other would sign this one in again. */
 export function signOut() {
+  localStorage.setItem(SIGN_OUT, crypto.randomUUID());
   tabs.postMessage({ signsOut: true });
   leave();
 }
@@ -62,15 +67,25 @@ async function successful(response) {
   return response;
 }
 
+/** Aborts the open requests. */
+let silence = new AbortController();
+
+/** Fails all open requests. A frozen host closes no connection, so they would wait forever. */
+export function abandonRequests() {
+  silence.abort();
+  silence = new AbortController();
+}
+
 /** @param {string} path @param {RequestInit} options */
 export async function request(path, options = {}) {
-  const headers = { authorization: `Bearer ${key()}`, ...options.headers };
-  return successful(await fetch(`page/${path}`, { ...options, headers }));
+  const headers = { authorization: `Bearer ${storedKey()}`, ...options.headers };
+  const signal = AbortSignal.any(options.signal ? [options.signal, silence.signal] : [silence.signal]);
+  return successful(await fetch(`page/${path}`, { ...options, headers, signal }));
 }
 
 /** Requests a response that stays open until `signal` aborts. @param {string} path @param {AbortSignal} signal */
 export const openStream = async (path, signal) =>
-  successful(await fetchStream(path, { authorization: `Bearer ${key()}` }, signal));
+  successful(await fetchStream(path, { authorization: `Bearer ${storedKey()}` }, signal));
 
 /** Opens the status stream, or takes over the one that first-request.js has opened. @param {AbortSignal} signal */
 export async function openStatusStream(signal) {
@@ -81,9 +96,14 @@ export async function openStatusStream(signal) {
   return successful(await first.response);
 }
 
-/** @param {string} path @param {object} body */
-export const post = (path, body) =>
-  request(path, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) });
+/** @param {string} path @param {object} body @param {AbortSignal} [signal] */
+export const post = (path, body, signal) =>
+  request(path, {
+    method: "POST",
+    headers: { "content-type": "application/json" },
+    body: JSON.stringify(body),
+    signal,
+  });
 
 /** @template Chunk @param {ReadableStream<Chunk> | null | undefined} stream */
 export async function* chunks(stream) {
@@ -111,9 +131,9 @@ const sleep = (ms) => new Promise((resume) => setTimeout(resume, ms));
  * Restarts `work` whenever it finishes, until `signal` aborts. Pauses while the tab is hidden, because the agent
  * limits the streams of a user.
  * @param {AbortSignal} signal @param {(signal: AbortSignal) => Promise<unknown>} work
- * @param {(error: unknown) => void} failed @param {number} delayMs the pause between two runs
+ * @param {(error: unknown) => void} failed
  */
-export async function repeat(signal, work, failed, delayMs = RETRY_DELAY_MS) {
+export async function repeat(signal, work, failed) {
   while (!signal.aborted) {
     if (document.hidden)
       await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
@@ -122,7 +142,7 @@ export async function repeat(signal, work, failed, delayMs = RETRY_DELAY_MS) {
     const either = AbortSignal.any([signal, attempt.signal]);
     document.addEventListener("visibilitychange", () => attempt.abort(), { signal: either });
     await work(either).catch((error) => either.aborted || failed(error));
-    if (!either.aborted) await sleep(delayMs);
+    if (!either.aborted) await sleep(RETRY_DELAY_MS);
     attempt.abort();
   }
 }

@@ -1,9 +1,10 @@
 // The VMs that use the most CPU, disk bandwidth and network.
 
 import { cluster } from "./cluster.js";
-import { bar, html, instanceLink, Panel } from "./components.js";
+import { bar, fault, html, instanceLink, Panel } from "./components.js";
 import { decimal, rate } from "./format.js";
 import { diskRate, networkRate } from "./health.js";
+import { missingFrom } from "./resource.js";
 
 const MAX_RANKED = 3;
 
@@ -32,5 +33,8 @@ export function Busiest() {
       ${top.length ? html`<ol aria-label=${title}>${items}</ol>` : html`<p class="faint">No activity</p>`}
     </div>`;
   });
-  return html`<${Panel} title="Busiest VMs"><div class="rankings">${rankings}</div><//>`;
+  return html`<${Panel} title="Busiest VMs">
+    <div class="rankings">${rankings}</div>
+    ${fault(missingFrom("The ranking", cluster.usage.missing))}
+  <//>`;
 }

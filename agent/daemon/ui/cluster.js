@@ -1,13 +1,10 @@
 // The latest state of the cluster, and the connection that keeps it current.
 
-import { AgentError, explain, forgetKey, objects, openStatusStream, repeat, request } from "./agent.js";
+import { abandonRequests, AgentError, explain, forgetKey, objects, openStatusStream, repeat } from "./agent.js";
 
 const MAX_EVENTS = 500;
 /** The connection is considered dead when a status is overdue by this much. */
 const STATUS_TIMEOUT_MS = 5000;
-const USAGE_INTERVAL_MS = 10_000;
-/** Disk space is not recorded, so each request makes all hosts measure. */
-const DISK_SPACE_INTERVAL_MS = 30_000;
 
 /** The user port serves TLS; `blixard web` does not. */
 export const usesPassword = location.protocol === "https:";
@@ -20,11 +17,13 @@ export const cluster = {
   instances: /** @type {Map<string, Instance>} */ (new Map()),
   /** Ordered from oldest to newest. */
   events: /** @type {ClusterEvent[]} */ ([]),
-  usage: /** @type {CurrentUsage} */ ({ hosts: {}, instances: {} }),
+  usage: /** @type {CurrentUsage} */ ({ hosts: {}, instances: {}, missing: [] }),
   /** In bytes, by host. */
   diskSpace: /** @type {Record<string, Amount | undefined>} */ ({}),
   /** The number of actions that this tab has sent. Views reload their data when it changes. */
   actionCount: 0,
+  /** Increases with each connection, and each change of the quorum or the reachable hosts. Older answers are outdated. */
+  era: 0,
 };
 
 export const connection = {
@@ -67,6 +66,12 @@ function applyEvents(events) {
   cluster.events = [...earlier, ...events].slice(-MAX_EVENTS);
 }
 
+/** Returns a text that changes with the quorum, and when a host becomes reachable, unreachable or dead. */
+function reachability() {
+  const hosts = [...cluster.hosts.values()].map(({ name, alive, lease }) => [name, alive, lease === "dead"]);
+  return [cluster.status?.cluster.quorum, ...hosts].join();
+}
+
 /** Streams cluster updates over one connection. @param {AbortSignal} signal */
 async function follow(signal) {
   if (cluster.status) {
@@ -75,7 +80,13 @@ async function follow(signal) {
     notify();
   }
   const late = new AbortController();
-  let timer = setTimeout(() => late.abort(), 3 * STATUS_TIMEOUT_MS);
+  const giveUp = () => {
+    // A connection that has ended says nothing about the agent.
+    if (signal.aborted) return;
+    late.abort();
+    abandonRequests();
+  };
+  let timer = setTimeout(giveUp, 3 * STATUS_TIMEOUT_MS);
   let isSnapshot = true;
   for await (const message of objects(await openStatusStream(AbortSignal.any([signal, late.signal])))) {
     if (message.visitor) {
@@ -84,14 +95,16 @@ async function follow(signal) {
     } else if (message.events) {
       applyEvents(message.events);
     } else {
+      const before = reachability();
       cluster.status = message;
       cluster.hosts = merged(isSnapshot ? new Map() : cluster.hosts, message.hosts);
       cluster.instances = merged(isSnapshot ? new Map() : cluster.instances, message.instances);
+      if (isSnapshot || reachability() !== before) cluster.era += 1;
       connection.fault = "";
       connection.clockOffsetMs = message.now - Date.now();
       isSnapshot = false;
       clearTimeout(timer);
-      timer = setTimeout(() => late.abort(), message.next_ms + STATUS_TIMEOUT_MS);
+      timer = setTimeout(giveUp, message.next_ms + STATUS_TIMEOUT_MS);
     }
     notify();
   }
@@ -107,32 +120,11 @@ export function connect() {
       end.abort();
       forgetKey();
       Object.assign(connection, { refusal: connection.fault, fault: "" });
-      Object.assign(cluster, { status: null, events: [], usage: { hosts: {}, instances: {} } });
+      Object.assign(cluster, { status: null, events: [] });
     }
     notify();
   });
   notify();
-}
-
-/** Polls the current usage until `signal` aborts. After a failure, no usage is shown. @param {AbortSignal} signal */
-export function followUsage(signal) {
-  poll(signal, "usage", USAGE_INTERVAL_MS, (usage) => (cluster.usage = usage ?? { hosts: {}, instances: {} }));
-  poll(signal, "disk-space", DISK_SPACE_INTERVAL_MS, (spaces) => (cluster.diskSpace = spaces ?? {}));
-}
-
-/**
- * @param {AbortSignal} signal @param {string} path @param {number} intervalMs
- * @param {(data: any) => void} store receives each response, or null after a failure
- */
-function poll(signal, path, intervalMs, store) {
-  /** @param {unknown} data */
-  const show = (data) => {
-    store(data);
-    notify();
-  };
-  /** @param {AbortSignal} attempt */
-  const load = async (attempt) => show(await (await request(path, { signal: attempt })).json());
-  repeat(signal, load, () => show(null), intervalMs);
 }
 
 /** Returns the addresses that the cluster has assigned, and those that the guest reports. @param {Instance} instance */

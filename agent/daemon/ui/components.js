@@ -2,10 +2,10 @@
 
 import htm from "htm";
 import { h } from "preact";
-import { useEffect, useState } from "preact/hooks";
-import { cluster } from "./cluster.js";
+import { cluster, connection } from "./cluster.js";
 import { bytes, duration, localTime, rate } from "./format.js";
 import { condition, toneOf } from "./health.js";
+import { useLoad } from "./resource.js";
 
 export const html = htm.bind(h);
 
@@ -16,20 +16,21 @@ export const Panel = ({ title, tone = "", tools, children }) => html`
     ${children}
   </section>`;
 
+/** The components that `Lazy` has loaded. @type {Map<unknown, import("preact").ComponentType<any>>} */
+const LOADED = new Map();
+
 /**
  * Renders a component whose module loads on demand. Other props are passed on.
  * @param {{load: () => Promise<import("preact").ComponentType<any>>}} props
  */
 export function Lazy({ load, ...props }) {
-  const [loaded, setLoaded] = useState(/** @type {{component?: import("preact").ComponentType<any>} | null} */ (null));
-  useEffect(() => {
-    load().then(
-      (component) => setLoaded({ component }),
-      () => setLoaded({}),
-    );
-  }, []);
-  if (!loaded) return null;
-  if (loaded.component) return h(loaded.component, props);
+  const { data, error } = useLoad(load, load, { waits: LOADED.has(load) });
+  // Code does not become outdated, and the component must keep its state.
+  if (data) LOADED.set(load, data);
+  const component = LOADED.get(load);
+  if (component) return h(component, props);
+  if (!error) return connection.fault && html`<p class="faint">This part loads when the connection is back.</p>`;
+  // Older browsers never retry a module that has failed to load.
   return html`<p class="bad words" role="alert">
     Cannot load this part of the web UI: the agent was upgraded or is unreachable. ${reloadButton()}
   </p>`;
@@ -134,7 +135,7 @@ export function eventSentence({ kind, sentence = kind, instance, node }) {
 export function eventList(events) {
   /** @param {ClusterEvent} event */
   const item = (event) => html`<li key=${event.number}>
-    <div>${moment(event.at)} <b class="words ${toneOf(event.kind)}">${eventSentence(event)}</b></div>
+    <div>${moment(event.at)} <b class="words ${toneOf(event.job_outcome || event.kind)}">${eventSentence(event)}</b></div>
     ${event.details && html`<div class="faint">${event.details}</div>`}
   </li>`;
   if (!events.length) return html`<p class="faint">No events.</p>`;

@@ -5,17 +5,20 @@ import { badge, eventSentence, html, linked, moment } from "./components.js";
 import { toneOf } from "./health.js";
 import { Table } from "./table.js";
 
+/** @param {ClusterEvent} event */
+const kindOf = (event) => event.job_outcome || event.kind;
+
 /** @type {Column<ClusterEvent>[]} */
 const COLUMNS = [
   { title: "Time", value: (event) => event.number, cell: (event) => moment(event.at) },
-  { title: "Kind", value: (event) => event.kind, cell: (event) => badge(toneOf(event.kind), event.kind) },
+  { title: "Kind", value: kindOf, cell: (event) => badge(toneOf(kindOf(event)), kindOf(event)) },
   { title: "Event", wraps: true, value: (event) => event.sentence, cell: eventSentence },
   { title: "Details", wraps: true, value: (event) => event.details },
 ];
 
 /** @param {ViewProps} props */
 export function Events({ matches }) {
-  const rows = cluster.events.filter(({ kind, sentence = "", details = "" }) => matches(kind, sentence, details));
+  const rows = cluster.events.filter((event) => matches(kindOf(event), event.sentence, event.details));
   /** @param {ClusterEvent} event */
   const keyOf = (event) => String(event.number);
   return html`

@@ -30,10 +30,20 @@ async function fetchStream(path, headers, signal) {
   return new Response(isCompressed ? body.pipeThrough(new DecompressionStream("gzip")) : body, response);
 }
 
+/**
+ * Returns the key of this tab, or null. A tab that was on another site or closed has missed the message to sign out, so
+ * its own key is valid only until the next sign-out in this browser.
+ */
+function storedKey() {
+  const hasMissedSignOut = sessionStorage.getItem("blixard-sign-out") !== localStorage.getItem("blixard-sign-out");
+  if (hasMissedSignOut) sessionStorage.removeItem("blixard-key");
+  return sessionStorage.getItem("blixard-key") ?? localStorage.getItem("blixard-key");
+}
+
 /** The first request for `page/live`, or null if there is no key. It also redeems a link from `blixard web`. */
 var firstRequest = (() => {
   const KEY = "blixard-key";
-  const storedKey = sessionStorage.getItem(KEY) ?? localStorage.getItem(KEY);
+  const ownKey = storedKey();
   const linkKey = /^#link=([\w-]+)/.exec(location.hash)?.[1];
   if (location.hash.startsWith("#link=")) history.replaceState(null, "", "#/");
   const end = new AbortController();
@@ -46,13 +56,13 @@ var firstRequest = (() => {
     const newKey = [...crypto.getRandomValues(new Uint32Array(6))].map((number) => number.toString(16)).join("");
     const response = await open(newKey, { "blixard-link": linkKey });
     // This browser may have redeemed the link already.
-    if (response.status === 401) return storedKey === null ? response : open(storedKey);
+    if (response.status === 401) return ownKey === null ? response : open(ownKey);
     sessionStorage.removeItem(KEY);
     localStorage.setItem(KEY, newKey);
     return response;
   }
 
-  const response = linkKey ? redeem(linkKey) : storedKey !== null && open(storedKey);
+  const response = linkKey ? redeem(linkKey) : ownKey !== null && open(ownKey);
   if (!response) return null;
   // A hidden tab must not hold a stream. The modules report a failure.
   response.then(

@@ -5,7 +5,7 @@ import { Chart } from "./chart.js";
 import { cluster } from "./cluster.js";
 import { fault, html, Panel } from "./components.js";
 import { bytes, decimal, MIB, percent, rate } from "./format.js";
-import { tick, useResource } from "./resource.js";
+import { lacksReachableHost, missingFrom, useResource } from "./resource.js";
 
 const HOUR_MS = 3_600_000;
 
@@ -50,9 +50,14 @@ const GRAPHS = {
 export function Graphs({ path, events, hosts = [], limits = {} }) {
   const [range, setRange] = useState("hour");
   const { lengthMs, refreshMs } = RANGES[range];
-  const { data, error } = useResource(`${path}?range=${range}`, [tick(refreshMs)]);
+  /** @param {UsageHistory} history */
+  const missingOf = (history) => history.missing.filter((host) => hosts.includes(host));
+  const { data, error } = useResource(`${path}?range=${range}`, {
+    intervalMs: refreshMs,
+    isPartial: (history) => lacksReachableHost({ missing: missingOf(history) }),
+  });
   const history = /** @type {UsageHistory | null} */ (data);
-  const missing = history?.missing.filter((host) => hosts.includes(host)) ?? [];
+  const missing = history ? missingOf(history) : [];
   const end = cluster.status?.now ?? Date.now();
   const choices = Object.keys(RANGES).map(
     (name) => html`<label>
@@ -65,7 +70,7 @@ export function Graphs({ path, events, hosts = [], limits = {} }) {
   );
   return html`<${Panel} title="Usage" tools=${html`<div class="row" role="radiogroup" aria-label="Period">${choices}</div>`}>
     ${fault(error && `Cannot load the usage history: ${error}`)}
-    ${fault(missing.length ? `A part of the history is missing. Unreachable: ${missing.join(", ")}.` : "")}
+    ${fault(missingFrom("The history", missing))}
     ${history?.samples.length === 0 && html`<p class="faint">No usage was recorded in this period.</p>`}
     <div class="charts">${charts}</div>
     <p class="faint">Vertical dashed lines are events. Point at a graph to read its values and events.</p>

@@ -2,7 +2,21 @@
 
 import { actionButton, hostSubject } from "./actions.js";
 import { cluster, mayCall, networksOf } from "./cluster.js";
-import { eventList, facts, fault, hostBadge, html, Lazy, lines, linked, Panel, since } from "./components.js";
+import {
+  eventList,
+  facts,
+  fault,
+  hostBadge,
+  html,
+  instanceLink,
+  Lazy,
+  lines,
+  linked,
+  moment,
+  Panel,
+  since,
+  standbyCopy,
+} from "./components.js";
 import { physicalCpus } from "./health.js";
 import { labels } from "./hosts.js";
 import { InstanceTable } from "./instances.js";
@@ -32,10 +46,11 @@ export function HostView({ name }) {
     <div class="columns">
       <div class="stack">
         <${InstanceTable} instances=${[...cluster.instances.values()].filter((instance) => instance.node === name)} />
-        ${details?.loss && loss(host, details.loss)}
+        ${volumes(name)}
+        ${cluster.status?.cluster.quorum ? details?.loss && loss(host, details.loss) : unknownLoss(host)}
         ${hasGraphs && html`<${Lazy} load=${loadGraphs} path="hosts/${name}/usage" events=${details?.history ?? []} />`}
       </div>
-      <div class="stack"><${Panel} title="Resources">${meters(host)}<//>${about(host)}${history}</div>
+      <div class="stack"><${Panel} title="Resources">${meters(host)}<//>${about(host, details)}${history}</div>
     </div>`;
 }
 
@@ -59,9 +74,29 @@ function offeredActions({ name, alive, availability, held }) {
   return mayDrain ? ["uncordon", "drain", ...reboot] : ["uncordon", ...reboot];
 }
 
+/** Lists the volumes and copies of instances that do not run on this host, but take its resources. @param {string} name */
+function volumes(name) {
+  const rows = [];
+  for (const instance of cluster.instances.values()) {
+    const link = instanceLink(instance.name);
+    if (instance.volumes_host === name && instance.node !== name) rows.push(html`${link}: its volumes`);
+    for (const copy of [instance.standby, instance.previous_standby]) {
+      if (copy?.host === name) rows.push(html`${link}: ${standbyCopy(copy)}`);
+    }
+  }
+  return rows.length > 0 && html`<${Panel} title="Other volumes and copies">${lines(rows)}<//>`;
+}
+
+/** @param {Host} host */
+const lossTitle = (host) => (host.alive ? "If this host is lost" : "If this host stays unreachable");
+
+/** @param {Host} host */
+const unknownLoss = (host) =>
+  html`<${Panel} title=${lossTitle(host)} tone="bad">Unknown, because nothing fails over without a quorum.<//>`;
+
 /** @param {Host} host @param {NonNullable<HostDetails["loss"]>} impact */
 function loss(host, { moved, stranded, waiting, ends_quorum, outages = [], addresses = [], unknown = [] }) {
-  const title = host.alive ? "If this host is lost" : "If this host stays unreachable";
+  const title = lossTitle(host);
   if (ends_quorum) {
     return html`<${Panel} title=${title} tone="bad">
       The cluster loses quorum. No VM starts elsewhere, and all VMs with automatic failover are suspended or killed.${" "}
@@ -88,11 +123,16 @@ function cpus(worker) {
   return physicalCpus(worker) < total ? `${physicalCpus(worker)}, overcommitted to ${total} vCPUs` : String(total);
 }
 
-/** @param {Host} host */
-function about(host) {
+/** @param {Host} host @param {HostDetails | null} details */
+function about(host, details) {
   const { worker } = host;
-  const details = facts({
-    [host.alive ? "Up for" : "Unreachable for"]: since(host.since),
+  // A quick reboot does not make a host unreachable.
+  const boot = details?.history.findLast((event) => event.kind === "booted");
+  const all = facts({
+    [host.alive ? "Reachable for" : "Unreachable for"]: since(
+      host.alive ? Math.max(host.since, boot?.at ?? 0) : host.since,
+    ),
+    "Last reboot": boot && moment(boot.at),
     Role: host.role,
     Address: host.address,
     "Private networks": networksOf(host),
@@ -101,5 +141,5 @@ function about(host) {
     CPUs: worker && cpus(worker),
     Labels: labels(host),
   });
-  return html`<${Panel} title="Details">${details}<//>`;
+  return html`<${Panel} title="Details">${all}<//>`;
 }

@@ -1,15 +1,27 @@
 // Volume jobs: their progress and their outcome.
 
-import { useEffect, useState } from "preact/hooks";
+import { useRef } from "preact/hooks";
 import { actionButton } from "./actions.js";
 import { cluster } from "./cluster.js";
-import { badge, fault, hostLink, html, instanceLink, jobProgress, moment, withCommands } from "./components.js";
+import {
+  badge,
+  eventList,
+  fault,
+  hostLink,
+  html,
+  instanceLink,
+  jobProgress,
+  moment,
+  Panel,
+  withCommands,
+} from "./components.js";
 import { toneOf } from "./health.js";
-import { tick, useResource } from "./resource.js";
+import { lacksReachableHost, missingFrom, useResource } from "./resource.js";
 import { Table } from "./table.js";
 
 const ACTIVE_INTERVAL_MS = 2000;
 const IDLE_INTERVAL_MS = 15_000;
+const MAX_FAILURES = 20;
 
 /** @param {VolumeJob} job */
 export const isActive = (job) => ["queued", "running"].includes(job.state);
@@ -17,16 +29,28 @@ export const isActive = (job) => ["queued", "running"].includes(job.state);
 /** Returns whether a job does more than list or plan. @param {VolumeJob} job */
 const isWork = (job) => !/^(list|plan)-/.test(job.spec.operation);
 
-/** Loads the running and recent jobs of all hosts, newest first. */
+/** Loads the running and recent jobs of all hosts, newest first. `warning` says why they are missing or incomplete. */
 export function useJobs() {
   const announced = cluster.status?.volume_jobs.filter(isWork).map(({ id }) => id);
-  const [intervalMs, setIntervalMs] = useState(IDLE_INTERVAL_MS);
-  const { data, error } = useResource("volume-jobs", [announced, cluster.actionCount, tick(intervalMs)]);
-  const listing = /** @type {{jobs: VolumeJob[], missing: string[]} | null} */ (data);
+  // A short job is never announced, but its end is an event.
+  const ended = cluster.events.findLast((event) => event.job_outcome)?.number;
+  const isBusy = useRef(false);
+  const { data, error } = useResource("volume-jobs", {
+    triggers: [announced, ended, cluster.actionCount],
+    intervalMs: isBusy.current ? ACTIVE_INTERVAL_MS : IDLE_INTERVAL_MS,
+    isPartial: lacksReachableHost,
+  });
+  const listing = /** @type {JobListing | null} */ (data);
   const jobs = listing?.jobs.filter(isWork).reverse();
-  const isBusy = jobs?.some(isActive);
-  useEffect(() => setIntervalMs(isBusy ? ACTIVE_INTERVAL_MS : IDLE_INTERVAL_MS), [isBusy]);
-  return { jobs, missing: listing?.missing ?? [], error: error && `Cannot load the volume jobs: ${error}` };
+  isBusy.current = Boolean(jobs?.some(isActive));
+  const warning = error ? `Cannot load the volume jobs: ${error}` : missingFrom("The list of jobs", listing?.missing);
+  return { jobs, warning };
+}
+
+/** Lists the failed jobs among these events. They outlast the jobs, which a reboot deletes. @param {ClusterEvent[]} events */
+function failures(events) {
+  const failed = events.filter((event) => toneOf(event.job_outcome) === "bad");
+  return failed.length > 0 && html`<${Panel} title="Recent failures">${eventList(failed.slice(-MAX_FAILURES))}<//>`;
 }
 
 /** @param {VolumeJob} job */
@@ -61,11 +85,16 @@ export const jobTable = (jobs) =>
 
 /** @param {ViewProps} props */
 export function Jobs({ matches }) {
-  const { jobs, missing, error } = useJobs();
-  const shown = jobs?.filter(({ spec, state, host }) => matches(spec.operation, spec.instance, state, host));
+  const { jobs, warning } = useJobs();
+  const shown = jobs?.filter(({ spec, state, host, message, hint, warnings }) =>
+    matches(spec.operation, spec.instance, state, host, message, hint, ...warnings),
+  );
   return html`
-    <div class="row"><h1>Volume jobs</h1><span class="faint">Running and recent backups, snapshots and restores</span></div>
-    ${fault(error)}
-    ${fault(missing.length ? `The jobs of unreachable hosts are missing: ${missing.join(", ")}.` : "")}
-    ${shown && html`<div class="panel">${jobTable(shown)}</div>`}`;
+    <div class="row">
+      <h1>Volume jobs</h1>
+      <span class="faint">Running and recent backups, snapshots and restores, since each host's last boot</span>
+    </div>
+    ${fault(warning)}
+    ${shown && html`<div class="panel">${jobTable(shown)}</div>`}
+    ${failures(cluster.events.filter(({ sentence, details }) => matches(sentence, details)))}`;
 }

@@ -1,14 +1,18 @@
 // The web UI's entry point: the frame around the views, sign-in and routing.
 
 import { render } from "preact";
-import { useEffect, useLayoutEffect, useState } from "preact/hooks";
+import { useLayoutEffect, useState } from "preact/hooks";
 import { shareKey, signOut, storeKey } from "./agent.js";
-import { changes, cluster, connect, connection, followUsage, mayCall, usesPassword } from "./cluster.js";
+import { changes, cluster, connect, connection, mayCall, usesPassword } from "./cluster.js";
 import { html, Lazy, linked, reloadButton } from "./components.js";
 import { count, localTime } from "./format.js";
 import { causeCount, Overview, Problems } from "./overview.js";
+import { useResource } from "./resource.js";
 
 const THEME = "blixard-theme";
+const USAGE_INTERVAL_MS = 10_000;
+/** Disk space is not recorded, so each request makes all hosts measure. */
+const DISK_SPACE_INTERVAL_MS = 30_000;
 
 /** The navigation. A view with a `call` is shown only to users who may make it. */
 const TABS = [
@@ -62,14 +66,18 @@ function App() {
     <${Footer} />`;
 }
 
+/** Keeps the usage and the disk space in `cluster` current, for all views. After a failure, none is shown. */
+function useUsage() {
+  const waits = !mayCall("ReadUsage");
+  const usage = useResource("usage", { intervalMs: USAGE_INTERVAL_MS, waits }).data;
+  const diskSpace = useResource("disk-space", { intervalMs: DISK_SPACE_INTERVAL_MS, waits }).data;
+  cluster.usage = /** @type {CurrentUsage | null} */ (usage) ?? { hosts: {}, instances: {}, missing: [] };
+  cluster.diskSpace = /** @type {typeof cluster.diskSpace | null} */ (diskSpace) ?? {};
+}
+
 /** @param {{path: string, name: string}} props */
 function View({ path, name }) {
-  // Effects run after the first paint, so usage never delays it.
-  useEffect(() => {
-    const end = new AbortController();
-    if (mayCall("ReadUsage")) followUsage(end.signal);
-    return () => end.abort();
-  }, []);
+  useUsage();
   const wanted = filter.toLowerCase().split(/\s+/).filter(Boolean);
   /** @type {Filter} */
   const matches = (...words) => wanted.every((piece) => words.some((word) => word.toLowerCase().includes(piece)));

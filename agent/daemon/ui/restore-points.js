@@ -2,6 +2,7 @@
 
 import { useState } from "preact/hooks";
 import { actionButton } from "./actions.js";
+import { cluster } from "./cluster.js";
 import { badge, fault, html, moment, Panel } from "./components.js";
 import { bytes } from "./format.js";
 import { isActive, jobTable, useJobs } from "./jobs.js";
@@ -52,15 +53,27 @@ const COLUMNS = [
   { title: "Actions", cell: buttons },
 ];
 
+/** Returns whether a target has failed, or a reachable host has not answered. @param {RestorePointListing[]} listings */
+const isPartial = (listings) =>
+  listings.some(
+    ({ error, points }) =>
+      error || points.some(({ unreachable, host }) => unreachable && cluster.hosts.get(host)?.alive),
+  );
+
 /** @param {{instance: string}} props */
 export function RestorePoints({ instance }) {
-  const { jobs, error: jobsError } = useJobs();
+  const { jobs, warning: jobsWarning } = useJobs();
   const own = jobs?.filter(({ spec }) => spec.instance === instance) ?? [];
   // A listing may read a remote repository, so it is repeated only after a job has finished, or on request.
   const finished = own.filter((job) => !isActive(job)).map(({ id }) => id);
   const [refreshes, setRefreshes] = useState(0);
-  const triggers = jobs || jobsError ? [finished, refreshes] : null;
-  const { data, error } = useResource(`instances/${instance}/restore-points`, triggers);
+  const shown = cluster.instances.get(instance);
+  const { data, error } = useResource(`instances/${instance}/restore-points`, {
+    hosts: [shown?.volumes_host || shown?.node || ""],
+    triggers: [finished, refreshes],
+    isPartial,
+    waits: !jobs && !jobsWarning,
+  });
   const listings = /** @type {RestorePointListing[] | null} */ (data);
   const points = listings
     ?.flatMap(({ target, points }) => points.map((point) => ({ ...point, instance, target })))
@@ -79,14 +92,15 @@ export function RestorePoints({ instance }) {
     <button onClick=${() => setRefreshes(refreshes + 1)}>Refresh</button>`;
   /** @param {Point} point */
   const keyOf = ({ target, host, name }) => `${target}/${host}/${name}`;
-  const warnings = listings?.flatMap(({ target, warnings }) =>
-    warnings.map((text) => `${target ? `Backups (${target})` : "Snapshots"}: ${text}`),
+  const warnings = listings?.flatMap(({ target, warnings, error }) =>
+    [error, ...warnings].filter(Boolean).map((text) => `${target ? `Backups (${target})` : "Snapshots"}: ${text}`),
   );
   return html`<${Panel} title="Snapshots and backups" tools=${tools}>
     ${fault(error && `Cannot list the snapshots and backups: ${error}`)}
     ${warnings?.map(fault)}
     ${points ? html`<${Table} name="Restore points" rows=${points} columns=${COLUMNS} keyOf=${keyOf} />` : !error && "Loading…"}
-    ${fault(jobsError)}
-    ${own.length > 0 && html`<h3>Latest jobs</h3>${jobTable(own.filter((job, place) => place < MAX_JOBS || isActive(job)))}`}
+    ${(own.length > 0 || jobsWarning) && html`<h3>Latest jobs</h3>`}
+    ${fault(jobsWarning)}
+    ${own.length > 0 && jobTable(own.filter((job, place) => place < MAX_JOBS || isActive(job)))}
   <//>`;
 }

@@ -3,17 +3,17 @@
 import { actionButton } from "./actions.js";
 import { cluster, mayCall } from "./cluster.js";
 import { badge, facts, fault, hostLink, html, linked, Panel, since } from "./components.js";
-import { size } from "./format.js";
+import { shellCommand, size } from "./format.js";
 import { toneOf } from "./health.js";
 import { Log } from "./log.js";
-import { tick, useResource } from "./resource.js";
+import { useResource } from "./resource.js";
 import { Table } from "./table.js";
 
 const INTERVAL_MS = 3000;
 
 /** Loads the latest tasks, newest first. */
 function useTasks() {
-  const { data, error } = useResource("tasks", [cluster.actionCount, tick(INTERVAL_MS)]);
+  const { data, error } = useResource("tasks", { triggers: [cluster.actionCount], intervalMs: INTERVAL_MS });
   const tasks = /** @type {Task[] | null} */ (data)?.toReversed();
   return { tasks, error: error && `Cannot load the tasks: ${error}` };
 }
@@ -38,7 +38,7 @@ const COLUMNS = [
   { title: "Name", value: (task) => task.title },
   { title: "Host", value: (task) => task.node, cell: (task) => hostLink(task.node) },
   { title: "Time in state", numeric: true, value: (task) => -task.since || null, cell: (task) => since(task.since) },
-  { title: "Command", wraps: true, value: (task) => task.command.join(" ") },
+  { title: "Command", wraps: true, value: (task) => shellCommand(task.command) },
   { title: "Outcome", wraps: true, value: (task) => task.exit || task.reason },
   { title: "Actions", cell: cancelButton },
 ];
@@ -46,7 +46,9 @@ const COLUMNS = [
 /** @param {ViewProps} props */
 export function Tasks({ matches }) {
   const { tasks, error } = useTasks();
-  const rows = tasks?.filter(({ name, title, state, node, command }) => matches(name, title, state, node, ...command));
+  const rows = tasks?.filter(({ name, title, state, node, command, exit, reason }) =>
+    matches(name, title, state, node, exit, reason, ...command),
+  );
   /** @param {Task} task */
   const keyOf = (task) => task.name;
   return html`
@@ -63,7 +65,7 @@ export function TaskView({ name }) {
     return html`<h1>${name}</h1>${fault(error)}${tasks && html`<p>Task not found among the latest tasks.</p>`}`;
   const details = facts({
     Name: task.title,
-    Command: html`<code>${task.command.join(" ")}</code>`,
+    Command: html`<code>${shellCommand(task.command)}</code>`,
     Host: hostLink(task.node),
     "Time in state": since(task.since),
     Exit: task.exit,

@@ -83,6 +83,7 @@ type ClusterEvent = {
   node: string;
   sentence: string;
   details: string;
+  job_outcome: string;
 };
 type LogLine = { at: number; text: string; by_systemd: boolean };
 type Problem = {
@@ -211,7 +212,8 @@ interface UsageSample {
   io_pressure: number | null;
 }
 
-type CurrentUsage = Record<"hosts" | "instances", Record<string, UsageSample | undefined>>;
+type CurrentUsage = Record<"hosts" | "instances", Record<string, UsageSample | undefined>> & { missing: string[] };
+type JobListing = { jobs: VolumeJob[]; missing: string[] };
 type UsageHistory = { samples: UsageSample[]; missing: string[] };
 
 interface RestorePoint {
@@ -226,7 +228,7 @@ interface RestorePoint {
 }
 
 /** The backups in one target, or the snapshots if the target is empty. */
-type RestorePointListing = { target: string; points: RestorePoint[]; warnings: string[] };
+type RestorePointListing = { target: string; points: RestorePoint[]; warnings: string[]; error: string };
 
 interface Task {
   name: string;

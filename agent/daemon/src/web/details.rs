@@ -9,26 +9,43 @@ use blixard_model::untrusted::escape_except;
 use blixard_proto::api::{self as proto, EventsRequest, Freshness};
 use futures_util::StreamExt as _;
 use http::HeaderMap;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
-use super::WebError;
 use super::events::{DescribedEvent, describe};
 use super::json_lines::{self, line};
+use super::{WebError, hosts};
 use crate::api::AuthenticatedApi;
 use crate::api::middleware::permissions;
 
-/// Maximum events in a history, and the initial number of log lines.
+/// Maximum events in a history.
 const MAX_HISTORY_EVENTS: usize = 100;
-const LOG_LINES: u32 = 300;
 /// Maximum number of tasks listed.
 const MAX_TASKS: u32 = 500;
+
+#[derive(Serialize)]
+pub(super) struct HostDetails {
+    history: Vec<DescribedEvent>,
+    loss: Option<proto::Loss>,
+}
+
+#[derive(Serialize)]
+pub(super) struct InstanceDetails {
+    history: Vec<DescribedEvent>,
+    explained: Option<proto::Explained>,
+    uses: Option<proto::MeasureReply>,
+    firewall: Option<proto::ReadFirewallReply>,
+}
+
+#[derive(Serialize)]
+struct LogLines {
+    lines: Vec<proto::LogLine>,
+}
 
 pub(super) async fn host(
     Extension(api): Extension<AuthenticatedApi>,
     Path(name): Path<NodeName>,
-) -> Result<Json<Value>, WebError> {
+) -> Result<Json<HostDetails>, WebError> {
     let history = history(&api, EventsRequest { node: name.to_string(), ..EventsRequest::default() }, |_| true).await?;
     let loss = match api.client().foresee_loss(proto::ForeseeLossRequest { node: name.to_string() }).await {
         Ok(foreseen) => foreseen.into_inner().losses.pop(),
@@ -36,24 +53,28 @@ pub(super) async fn host(
         Err(refusal) if refusal.code() == Code::PermissionDenied => None,
         Err(error) => return Err(error.into()),
     };
-    Ok(Json(json!({ "history": history, "loss": loss })))
+    Ok(Json(HostDetails { history, loss }))
 }
 
 pub(super) async fn instance(
     Extension(api): Extension<AuthenticatedApi>,
     Path(id): Path<InstanceId>,
-) -> Result<Json<Value>, WebError> {
+) -> Result<Json<InstanceDetails>, WebError> {
     let name = id.to_string();
     // Include events about the whole VM, such as updates.
     let is_own = |event: &proto::Event| event.instance == name || !event.vm.is_empty();
     let history = history(&api, EventsRequest { vm: id.vm.to_string(), ..EventsRequest::default() }, is_own).await?;
-    // These are optional: a removed instance still has a history, and an unreachable host reports no usage.
-    let explained = explain(&api, &name).await.ok();
-    let uses = api.client().measure(proto::MeasureRequest { instance: name }).await.ok();
-    let uses = uses.map(tonic::Response::into_inner);
+    let explained = match explain(&api, &name).await {
+        Ok(explained) => Some(explained),
+        // A removed instance still has a history.
+        Err(error) if error.code() == Code::NotFound => None,
+        Err(error) => return Err(error.into()),
+    };
+    // An unreachable host reports no usage.
+    let uses = hosts::in_time(api.client().measure(proto::MeasureRequest { instance: name })).await.ok();
     let request = proto::ReadFirewallRequest { vm: id.vm.to_string(), freshness: Freshness::Stale.into() };
     let firewall = api.client().read_firewall(request).await.ok().map(tonic::Response::into_inner);
-    Ok(Json(json!({ "history": history, "explained": explained, "uses": uses, "firewall": firewall })))
+    Ok(Json(InstanceDetails { history, explained, uses, firewall }))
 }
 
 pub(super) async fn explain(api: &AuthenticatedApi, instance: &str) -> Result<proto::Explained, Status> {
@@ -88,6 +109,8 @@ pub(super) async fn tasks(Extension(api): Extension<AuthenticatedApi>) -> Result
 pub(super) struct JournalQuery {
     host: String,
     follow: bool,
+    /// The number of earlier lines, unless this is a search. By default, as many as a viewer may read.
+    newest: Option<u32>,
     /// Searches as many recent lines as a viewer may read, and keeps those with this text, in any case.
     #[serde(default)]
     search: String,
@@ -116,10 +139,11 @@ pub(super) async fn task_log(
 async fn lines(
     api: &AuthenticatedApi,
     sources: proto::LogsRequest,
-    JournalQuery { host, follow, search }: JournalQuery,
+    JournalQuery { host, follow, newest, search }: JournalQuery,
     headers: &HeaderMap,
 ) -> Result<Response, WebError> {
-    let newest = Some(if search.is_empty() { LOG_LINES } else { permissions::MANY_LINES.1 });
+    let (_, many_lines) = permissions::MANY_LINES;
+    let newest = Some(if search.is_empty() { newest.unwrap_or(many_lines) } else { many_lines });
     let search = search.to_lowercase();
     let replies = api.client().logs(proto::LogsRequest { host, newest, follow, ..sources }).await?.into_inner();
     let replies = replies.map(move |reply| {
@@ -128,7 +152,7 @@ async fn lines(
             line.text = escape_except(&strip_str(&line.text).to_string().replace('\r', ""), &['\t', '\n']);
         }
         lines.retain(|line| line.text.to_lowercase().contains(&search));
-        Ok(line(&json!({ "lines": lines })))
+        Ok(line(&LogLines { lines }))
     });
     Ok(json_lines::response(headers, replies.boxed()))
 }

@@ -2,6 +2,7 @@
 
 use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
+use blixard_proto::state::{JobState, Label as _};
 use serde::Serialize;
 
 /// An event with its text, in which control characters are escaped.
@@ -12,12 +13,15 @@ pub(super) struct DescribedEvent {
     sentence: String,
     /// The reason, unless the sentence contains it.
     details: String,
+    /// The state in which a volume job has ended, if the event records that. Otherwise empty.
+    job_outcome: &'static str,
 }
 
 pub(super) fn describe(events: Vec<proto::Event>) -> Vec<DescribedEvent> {
     let described = events.into_iter().map(|event| DescribedEvent {
         sentence: escape(&sentence(&event)),
         details: escape(details(&event)),
+        job_outcome: outcome(&event).map_or("", |outcome| outcome.state().label()),
         event,
     });
     described.collect()
@@ -28,6 +32,13 @@ struct Outcome<'a> {
     host: &'a str,
     summary: &'a str,
     details: &'a str,
+}
+
+impl Outcome<'_> {
+    /// Returns the state with which the summary ends. A job that a reboot has interrupted has none, and has failed.
+    fn state(&self) -> JobState {
+        self.summary.rsplit(' ').next().and_then(JobState::from_label).unwrap_or(JobState::Failed)
+    }
 }
 
 fn outcome(event: &proto::Event) -> Option<Outcome<'_>> {
@@ -135,5 +146,23 @@ mod tests {
         };
         assert_eq!(sentence(&event), "On alpha, backup of db-0 failed");
         assert_eq!(details(&event), "cannot write: disk full");
+    }
+
+    #[test]
+    fn an_event_says_how_its_job_has_ended() {
+        for (person, text, expected) in [
+            ("blixard@alpha", "backup of db-0 succeeded: none failed", "succeeded"),
+            ("blixard@alpha", "backup of db-0 failed: disk full", "failed"),
+            ("blixard@alpha", "backup of db-0 interrupted: its host has crashed or rebooted", "failed"),
+            ("root@alpha", "back up failed", ""),
+        ] {
+            let event = proto::Event {
+                person: person.to_owned(),
+                node: "alpha".to_owned(),
+                reason: format!("{person}: {text}"),
+                ..proto::Event::default()
+            };
+            assert_eq!(describe(vec![event])[0].job_outcome, expected, "{text}");
+        }
     }
 }

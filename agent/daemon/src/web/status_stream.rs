@@ -15,11 +15,10 @@ use blixard_proto::problem::ProblemGroup;
 use futures_util::stream::{self, StreamExt as _};
 use http::HeaderMap;
 use serde::Serialize;
-use serde_json::json;
 use tokio::sync::Notify;
 use tonic::Status;
 
-use super::events::describe;
+use super::events::{DescribedEvent, describe};
 use super::json_lines::{self, line};
 use super::{WebError, assets};
 use crate::api::AuthenticatedApi;
@@ -35,6 +34,36 @@ const DELAY_PER_ROW: Duration = Duration::from_millis(1);
 const DELAY_BOUNDS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(30));
 /// The additional delay if no event arrives.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The first line of the stream.
+#[derive(Serialize)]
+struct Greeting {
+    visitor: Visitor,
+    ui_version: &'static str,
+}
+
+#[derive(Serialize)]
+struct Visitor {
+    name: String,
+    role: &'static str,
+    /// The VMs to which the user is limited. Empty for no limit.
+    vms: Vec<String>,
+    /// The RPCs that the user may call.
+    calls: Vec<&'static str>,
+    changes_volumes: bool,
+}
+
+#[derive(Serialize)]
+struct NewEvents {
+    events: Vec<DescribedEvent>,
+}
+
+#[derive(Serialize)]
+struct ServiceSummary<'a> {
+    vm: &'a str,
+    endpoints: Vec<String>,
+    readiness: String,
+}
 
 /// A status update that includes only the hosts and instances that changed.
 #[derive(Serialize)]
@@ -53,7 +82,7 @@ struct StatusUpdate<'a> {
     rollouts: &'a [proto::Rollout],
     reboots: &'a Option<proto::Reboots>,
     volume_jobs: &'a [proto::VolumeJob],
-    services: Vec<serde_json::Value>,
+    services: Vec<ServiceSummary<'a>>,
     /// A line for each of the first hosts whose loss is not survived, and for what is unknown.
     losses: Option<Vec<String>>,
     hosts: Difference<'a, proto::Node>,
@@ -71,16 +100,14 @@ pub(super) async fn follow(
     headers: HeaderMap,
 ) -> Result<Response, WebError> {
     let caller = api.caller(Freshness::Stale).await?;
-    let visitor = json!({
-        "visitor": {
-            "name": caller.person,
-            "role": caller.role,
-            "vms": caller.scope.names(),
-            "calls": permissions::allowed_rpcs(caller.role, &caller.scope),
-            "changes_volumes": caller.role >= permissions::WORK_ON_VOLUMES,
-        },
-        "ui_version": *assets::VERSION,
-    });
+    let visitor = Visitor {
+        name: caller.person.clone(),
+        role: caller.role.as_str(),
+        vms: caller.scope.names(),
+        calls: permissions::allowed_rpcs(caller.role, &caller.scope),
+        changes_volumes: caller.role >= permissions::WORK_ON_VOLUMES,
+    };
+    let greeting = Greeting { visitor, ui_version: &assets::VERSION };
 
     let freshness = Freshness::Stale.into();
     let request =
@@ -90,14 +117,14 @@ pub(super) async fn follow(
     let wake = happened.clone();
     let events = api.client().events(request).await?.into_inner().map(move |reply| {
         wake.notify_one();
-        Ok(line(&json!({ "events": describe(reply?.events) })))
+        Ok(line(&NewEvents { events: describe(reply?.events) }))
     });
     let events = events.chain(stream::iter([Err(Status::unavailable("the agent has stopped or changed its role"))]));
 
     let statuses = stream::try_unfold(None, move |before| next(api.clone(), happened.clone(), before));
     Ok(json_lines::response(
         &headers,
-        stream::iter([Ok(line(&visitor))]).chain(stream::select(statuses, events)).boxed(),
+        stream::iter([Ok(line(&greeting))]).chain(stream::select(statuses, events)).boxed(),
     ))
 }
 
@@ -140,7 +167,7 @@ async fn next(
         services: status
             .services
             .iter()
-            .map(|one| json!({ "vm": one.vm, "endpoints": one.endpoints(), "readiness": one.readiness() }))
+            .map(|one| ServiceSummary { vm: &one.vm, endpoints: one.endpoints(), readiness: one.readiness() })
             .collect(),
         losses: status.survival.as_ref().map(|survival| {
             survival.worst_first().map(proto::Loss::line).chain(survival.unknown_lines()).take(MAX_PROBLEMS).collect()

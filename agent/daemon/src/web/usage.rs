@@ -1,7 +1,6 @@
 //! The web UI's endpoints for current and recorded usage.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use axum::extract::{Path, Query};
 use axum::response::Response;
@@ -10,16 +9,35 @@ use blixard_model::types::{InstanceId, NodeName};
 use blixard_proto::api::{self as proto, UsageRange, UsageSample};
 use futures_util::{StreamExt as _, stream};
 use http::HeaderMap;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::json_lines::{self, line};
 use super::{WebError, hosts};
 use crate::api::AuthenticatedApi;
 
-/// A host whose disk hangs must not hide the disk space of the others.
-const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The latest sample of each host and instance.
+#[derive(Serialize)]
+pub(super) struct CurrentUsage {
+    hosts: BTreeMap<String, UsageSample>,
+    instances: BTreeMap<String, UsageSample>,
+    /// The hosts that have not responded.
+    missing: Vec<String>,
+}
+
+/// In bytes.
+#[derive(Serialize)]
+pub(super) struct DiskSpace {
+    total: u64,
+    free: u64,
+}
+
+#[derive(Serialize)]
+struct UsageHistory<'a> {
+    samples: Vec<UsageSample>,
+    /// The hosts that have not responded.
+    missing: &'a [String],
+}
 
 #[derive(Deserialize)]
 pub(super) struct Period {
@@ -54,7 +72,7 @@ async fn read(
 }
 
 /// Responds with the latest sample of each host and instance.
-pub(super) async fn current(Extension(api): Extension<AuthenticatedApi>) -> Result<Json<Value>, WebError> {
+pub(super) async fn current(Extension(api): Extension<AuthenticatedApi>) -> Result<Json<CurrentUsage>, WebError> {
     let responses = hosts::call_all(&api, |host| read(api.clone(), host, String::new(), UsageRange::Now)).await?;
     let mut of_hosts = BTreeMap::new();
     let mut of_instances = BTreeMap::new();
@@ -67,21 +85,21 @@ pub(super) async fn current(Extension(api): Extension<AuthenticatedApi>) -> Resu
             };
         }
     }
-    Ok(Json(json!({ "hosts": of_hosts, "instances": of_instances })))
+    Ok(Json(CurrentUsage { hosts: of_hosts, instances: of_instances, missing: responses.missing }))
 }
 
 /// Responds with the total and the free bytes of the file system that has each host's volumes, as in `blixard top`.
-pub(super) async fn disk_space(Extension(api): Extension<AuthenticatedApi>) -> Result<Json<Value>, WebError> {
+pub(super) async fn disk_space(
+    Extension(api): Extension<AuthenticatedApi>,
+) -> Result<Json<BTreeMap<String, DiskSpace>>, WebError> {
     let replies = hosts::call_all(&api, |host| measure(api.clone(), host)).await?.replies.into_iter();
     let spaces =
-        replies.map(|(host, reply)| (host, json!({ "total": reply.disk_bytes, "free": reply.free_disk_bytes })));
+        replies.map(|(host, reply)| (host, DiskSpace { total: reply.disk_bytes, free: reply.free_disk_bytes }));
     Ok(Json(spaces.collect()))
 }
 
 async fn measure(api: AuthenticatedApi, host: String) -> Result<tonic::Response<proto::MeasureHostReply>, Status> {
-    let reply =
-        tokio::time::timeout(MEASURE_TIMEOUT, api.client().measure_host(proto::MeasureHostRequest { host })).await;
-    reply.map_err(|_| Status::deadline_exceeded("timed out measuring the host"))?
+    api.client().measure_host(proto::MeasureHostRequest { host }).await
 }
 
 pub(super) async fn of_host(
@@ -116,6 +134,6 @@ fn history(
     let load = |sample: &UsageSample| sample.cpus.unwrap_or_default();
     samples.sort_by(|one, other| one.at.cmp(&other.at).then(load(other).total_cmp(&load(one))));
     samples.dedup_by_key(|sample| sample.at);
-    let body = line(&json!({ "samples": samples, "missing": missing }));
+    let body = line(&UsageHistory { samples, missing });
     json_lines::response(headers, stream::iter([Ok(body)]).boxed())
 }

@@ -10,8 +10,7 @@ use blixard_proto::api::{self as proto, OperationPlan};
 use blixard_proto::client::is_unsupported_job;
 use blixard_proto::state::{JobState, LeaseState, VolumeOperation};
 use futures_util::future::join_all;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::{WebError, hosts};
@@ -23,6 +22,23 @@ use crate::volume_jobs::plan::{add_step, planning};
 /// Timeout for a listing or a plan, and the interval at which its job is polled.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The backups in one target, or the snapshots if the target is empty.
+#[derive(Serialize, Default)]
+pub(super) struct RestorePointListing {
+    target: &'static str,
+    points: Vec<proto::VolumeBackup>,
+    warnings: Vec<String>,
+    /// Why there is no list. Empty if there is one.
+    error: String,
+}
+
+#[derive(Serialize)]
+pub(super) struct JobListing {
+    jobs: Vec<proto::VolumeJob>,
+    /// The hosts that have not responded.
+    missing: Vec<String>,
+}
 
 /// The backup or snapshot that an action concerns.
 #[derive(Deserialize)]
@@ -106,7 +122,7 @@ pub(super) async fn plan(api: &AuthenticatedApi, spec: &proto::VolumeJobSpec) ->
 pub(super) async fn restore_points(
     Extension(api): Extension<AuthenticatedApi>,
     Path(instance): Path<InstanceId>,
-) -> Result<Json<Value>, WebError> {
+) -> Result<Json<Vec<RestorePointListing>>, WebError> {
     let list = async |target: &'static str| {
         let operation = if target.is_empty() { VolumeOperation::ListSnapshots } else { VolumeOperation::ListBackups };
         let spec =
@@ -117,8 +133,10 @@ pub(super) async fn restore_points(
             Err(refusal) => return Err(refusal),
         };
         Ok(Some(match listed {
-            Ok(job) => json!({ "target": target, "points": job.backups, "warnings": job.warnings }),
-            Err(error) => json!({ "target": target, "points": [], "warnings": [error.message()] }),
+            Ok(job) => {
+                RestorePointListing { target, points: job.backups, warnings: job.warnings, error: String::new() }
+            }
+            Err(error) => RestorePointListing { target, error: error.message().to_owned(), ..<_>::default() },
         }))
     };
     let targets = std::iter::once("").chain(TargetKind::ALL.map(TargetKind::as_str));
@@ -127,7 +145,7 @@ pub(super) async fn restore_points(
 }
 
 /// Responds with the running and recent jobs of all hosts, oldest first.
-pub(super) async fn jobs(Extension(api): Extension<AuthenticatedApi>) -> Result<Json<Value>, WebError> {
+pub(super) async fn jobs(Extension(api): Extension<AuthenticatedApi>) -> Result<Json<JobListing>, WebError> {
     let list = |host| {
         let mut client = api.client();
         async move { client.list_volume_jobs(proto::VolumeJobRef { host, id: String::new() }).await }
@@ -135,5 +153,5 @@ pub(super) async fn jobs(Extension(api): Extension<AuthenticatedApi>) -> Result<
     let responses = hosts::call_all(&api, list).await?;
     let mut jobs: Vec<_> = responses.replies.into_iter().flat_map(|(_, reply)| reply.jobs).collect();
     jobs.sort_by_key(|job| job.started_at);
-    Ok(Json(json!({ "jobs": jobs, "missing": responses.missing })))
+    Ok(Json(JobListing { jobs, missing: responses.missing }))
 }

@@ -94,7 +94,7 @@ with subtest("the web UI accepts only a user's password"):
     anonymous.goto("https://192.168.1.2:7421")
     anonymous.get_by_label("Password").fill("gëraten")
     anonymous.keyboard.press("Enter")
-    expect(anonymous.get_by_role("alert")).to_contain_text("no user of this cluster has this password")
+    expect(anonymous.get_by_role("alert")).to_contain_text("no user of this cluster has this password: it is wrong")
     anonymous.close()
     viewer, operator = visit("wall", "viewer"), visit("oncall", "operator")
     expect(viewer.locator("#verdict")).to_have_text("Healthy")
@@ -407,7 +407,7 @@ with subtest("the impact of losing a host is predicted, and the loss is shown li
     photograph(viewer, "lost-host")
     expect(viewer.get_by_role("main")).to_contain_text("3 of 4 VMs running")
     open_view(viewer, "vms/web-0", "web-0")
-    expect(region(viewer, "Usage")).to_contain_text("A part of the history is missing. Unreachable: beta.")
+    expect(region(viewer, "Usage")).to_contain_text("The history may be incomplete. No answer from beta.")
     open_view(viewer, "hosts/gamma", "gamma")
     expect(region(viewer, "If this host is lost")).to_contain_text("The cluster loses quorum")
 
