@@ -1,6 +1,7 @@
 # Alert rules for Prometheus. One job scrapes all hosts of one cluster.
 # Rules on the leader's metrics drop the label `instance` and look back 150 s, so that an alert survives a change of leader and one
 # missed scrape at Prometheus's default interval of a minute.
+# The lists of problem codes are generated from agent/proto/src/problem/table.rs.
 groups:
   - name: blixard
     rules:
@@ -53,7 +54,7 @@ groups:
       - alert: BlixardBackupProblem
         expr: >-
           max by (job, code)
-          (last_over_time(blixard_cluster_problems_by_code{code=~"backup-(failed|damaged|missing|retention-failed|test-failed)"}[150s])) > 0
+          (last_over_time(blixard_cluster_problems_by_code{code=~"backup-failed|backup-damaged|backup-missing|backup-retention-failed|backup-test-failed"}[150s])) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -63,7 +64,7 @@ groups:
       - alert: BlixardHostWarning
         expr: >-
           max by (job, code) (last_over_time(
-          blixard_cluster_problems_by_code{code=~"disk-space-low|certificate-.*|clock-skew|watchdog-missing"}[150s])) > 0
+          blixard_cluster_problems_by_code{code=~"watchdog-missing|clock-skew|certificate-renewal-failed|certificate-expiring|disk-space-low"}[150s])) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -105,7 +106,7 @@ groups:
       - alert: BlixardStandbyUnusable
         expr: >-
           max by (job, code)
-          (last_over_time(blixard_cluster_problems_by_code{code=~"standby-(missing|unreserved)"}[150s])) > 0
+          (last_over_time(blixard_cluster_problems_by_code{code=~"standby-missing|standby-unreserved"}[150s])) > 0
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -1,179 +1,25 @@
-//! The codes of the problems in a status, and their conversion to the plain lines of its field `problems`.
+//! The problems in a status, and their conversion to the plain lines of its field `problems`.
 
 use crate::api::{Problem, ProblemSubject, StatusReply};
 
+mod columns;
 mod groups;
+mod table;
 
+pub use columns::{AlertClass, EffectHint, Family, Group, MonitoringRule, ProblemRow, Severity};
 pub use groups::{ProblemGroup, needs_own_hint};
+pub use table::ProblemCode;
 
-/// Whether a problem makes the cluster unhealthy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Severity {
-    /// Something is broken or requires an operator.
-    Error,
-    /// The cluster works as configured, with a limitation that an operator should know.
-    Notice,
-}
-
-impl Severity {
+impl ProblemCode {
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Error => "error",
-            Self::Notice => "notice",
-        }
+        self.row().code
     }
-}
 
-macro_rules! problem_codes {
-    ($($variant:ident = $code:literal, $severity:ident;)*) => {
-        /// The kind of a problem. A released code is never renamed or reused. `docs/reference/troubleshooting.md` explains each.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum ProblemCode {
-            $($variant,)*
-        }
-
-        impl ProblemCode {
-            pub const ALL: &[Self] = &[$(Self::$variant,)*];
-
-            #[must_use]
-            pub fn as_str(self) -> &'static str {
-                match self {
-                    $(Self::$variant => $code,)*
-                }
-            }
-
-            #[must_use]
-            pub fn severity(self) -> Severity {
-                match self {
-                    $(Self::$variant => Severity::$severity,)*
-                }
-            }
-        }
-    };
-}
-
-problem_codes! {
-    NoLeader = "no-leader", Error;
-    QuorumLost = "quorum-lost", Error;
-    StatusUnconfirmed = "status-unconfirmed", Error;
-    RedundancyLost = "redundancy-lost", Error;
-    NoRedundancy = "no-redundancy", Notice;
-    FailoverWithoutHost = "failover-without-host", Notice;
-    FailoverNeedsRestart = "failover-needs-restart", Notice;
-    FailoverFrozen = "failover-frozen", Error;
-    ClusterShutdown = "cluster-shutdown", Error;
-    RejoinPending = "rejoin-pending", Error;
-    ServerLagging = "server-lagging", Error;
-    ReconcilerStalled = "reconciler-stalled", Error;
-    ServerDiverged = "server-diverged", Error;
-    ServerNotJoined = "server-not-joined", Error;
-    ServerNotMember = "server-not-member", Notice;
-    HostUnreachable = "host-unreachable", Error;
-    HostDead = "host-dead", Error;
-    HostRemovalPending = "host-removal-pending", Error;
-    HostRebootPending = "host-reboot-pending", Error;
-    HostUnregistered = "host-unregistered", Error;
-    FenceUnavailable = "fence-unavailable", Error;
-    WatchdogMissing = "watchdog-missing", Notice;
-    ClockSkew = "clock-skew", Notice;
-    DiskSlow = "disk-slow", Notice;
-    LinkSlow = "link-slow", Notice;
-    PortFault = "port-fault", Error;
-    RollingRebootHalted = "rolling-reboot-halted", Error;
-    ManifestOutdated = "manifest-outdated", Error;
-    ManifestOverridden = "manifest-overridden", Notice;
-    ManifestPending = "manifest-pending", Error;
-    ManifestRefused = "manifest-refused", Error;
-    UpgradeRequired = "upgrade-required", Error;
-    CertificateRenewalFailed = "certificate-renewal-failed", Error;
-    CertificateExpiring = "certificate-expiring", Notice;
-    CaRotationPending = "ca-rotation-pending", Error;
-    SecretMismatch = "secret-mismatch", Error;
-    SecretRotationBlocked = "secret-rotation-blocked", Error;
-    SecretRotationReady = "secret-rotation-ready", Error;
-    SecretRotationIncomplete = "secret-rotation-incomplete", Error;
-    UpdateHalted = "update-halted", Error;
-    UpdateRolledBack = "update-rolled-back", Error;
-    UpdateHeld = "update-held", Error;
-    UpdateBlocked = "update-blocked", Error;
-    UpdateWaiting = "update-waiting", Notice;
-    DrainBlocked = "drain-blocked", Error;
-    InstancePending = "instance-pending", Error;
-    InstanceFailed = "instance-failed", Error;
-    CheckIgnored = "check-ignored", Notice;
-    InstanceUnready = "instance-unready", Error;
-    InstanceUnknown = "instance-unknown", Error;
-    InstanceDown = "instance-down", Error;
-    InstanceDisconnected = "instance-disconnected", Error;
-    InstanceCrashLoop = "instance-crash-loop", Error;
-    InstancesSuspended = "instances-suspended", Error;
-    InstanceFencedRepeatedly = "instance-fenced-repeatedly", Error;
-    PlacementRuleViolated = "placement-rule-violated", Error;
-    LivenessSuppressed = "liveness-suppressed", Error;
-    LivenessPaused = "liveness-paused", Notice;
-    ThawFailed = "thaw-failed", Error;
-    DiskIncompatible = "disk-incompatible", Error;
-    BootLoaderMissing = "boot-loader-missing", Notice;
-    UserDataIgnored = "user-data-ignored", Notice;
-    UsbDeviceMissing = "usb-device-missing", Error;
-    DiskSpaceLow = "disk-space-low", Notice;
-    DiskFull = "disk-full", Error;
-    DiskFailed = "disk-failed", Error;
-    DiskHanging = "disk-hanging", Error;
-    SharedStorageUnavailable = "shared-storage-unavailable", Error;
-    SharedStorageMismatch = "shared-storage-mismatch", Error;
-    ShareUnavailable = "share-unavailable", Error;
-    AddressConflict = "address-conflict", Error;
-    HostAddressClaimed = "host-address-claimed", Error;
-    SpoofingDetected = "spoofing-detected", Notice;
-    FirewallFlowsFull = "firewall-flows-full", Notice;
-    AntiSpoofingFailed = "anti-spoofing-failed", Error;
-    NetworkUnavailable = "network-unavailable", Error;
-    NoIpv4Route = "no-ipv4-route", Notice;
-    UplinkDown = "uplink-down", Error;
-    TunnelBroken = "tunnel-broken", Error;
-    TunnelFragments = "tunnel-fragments", Notice;
-    ServiceUnavailable = "service-unavailable", Error;
-    ServiceDegraded = "service-degraded", Error;
-    FloatingAddressDown = "floating-address-down", Error;
-    FirewallNotEnforced = "firewall-not-enforced", Error;
-    BackupOverdue = "backup-overdue", Error;
-    BackupFailed = "backup-failed", Notice;
-    BackupDamaged = "backup-damaged", Error;
-    BackupMissing = "backup-missing", Error;
-    BackupRetentionFailed = "backup-retention-failed", Notice;
-    BackupTestFailed = "backup-test-failed", Error;
-    BackupUntested = "backup-untested", Notice;
-    VolumeMissing = "volume-missing", Error;
-    VolumesInMemory = "volumes-in-memory", Notice;
-    VolumeUnused = "volume-unused", Error;
-    VolumeTooSmall = "volume-too-small", Error;
-    VolumeUnreserved = "volume-unreserved", Error;
-    VolumesKept = "volumes-kept", Notice;
-    VolumeSizeMismatch = "volume-size-mismatch", Notice;
-    VolumeDamaged = "volume-damaged", Error;
-    VolumeConflict = "volume-conflict", Error;
-    CopyUnclean = "copy-unclean", Notice;
-    StandbyMissing = "standby-missing", Error;
-    StandbyOutOfSync = "standby-out-of-sync", Notice;
-    StandbyUnavailable = "standby-unavailable", Notice;
-    StandbyUnreserved = "standby-unreserved", Error;
-    PrimaryLost = "primary-lost", Error;
-    FailoverUnconfirmed = "failover-unconfirmed", Error;
-    WritesWaiting = "writes-waiting", Error;
-    MoveStuck = "move-stuck", Error;
-    MigrationStuck = "migration-stuck", Error;
-    HypervisorOutdated = "hypervisor-outdated", Notice;
-    RunnerMissing = "runner-missing", Notice;
-    BridgeMissing = "bridge-missing", Notice;
-    SavedFilesKept = "saved-files-kept", Notice;
-    SavedFilesFull = "saved-files-full", Error;
-    SavedFilesTooLarge = "saved-files-too-large", Error;
-    TaskStuck = "task-stuck", Error;
-    TaskClockSkew = "task-clock-skew", Notice;
-    DiskLimitFailed = "disk-limit-failed", Error;
-    NotificationFailed = "notification-failed", Notice;
+    #[must_use]
+    pub fn severity(self) -> Severity {
+        self.row().severity
+    }
 }
 
 /// What a problem is about. A problem of several hosts is about the cluster.

@@ -1,6 +1,5 @@
 //! Problem codes in `blixard status`, and error codes on standard error.
 
-use blixard_proto::problem::ProblemCode;
 use serde_json::{Value, json};
 
 use super::agent_commands::Fixture;
@@ -11,17 +10,6 @@ fn json_error(arguments: &[&str], status: i32) -> Value {
     let (code, out, err) = run(arguments);
     assert_eq!((code, &*out, err.lines().count()), (status, "", 1), "{arguments:?}: {err}");
     serde_json::from_str(&err).unwrap_or_else(|error| panic!("{arguments:?}: {error}: {err}"))
-}
-
-#[test]
-fn the_docs_list_exactly_the_problem_codes_with_their_severities() {
-    let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/troubleshooting.md")).unwrap();
-    let (_, table) = page.split_once("| code | severity | meaning |\n").unwrap();
-    let rows = table.lines().skip(1).map_while(|line| line.strip_prefix("| "));
-    let documented: Vec<_> = rows.map(|row| row.split(" | ").take(2).collect::<Vec<_>>().join(" ")).collect();
-    let codes = ProblemCode::ALL.iter().map(|code| format!("`{}` {}", code.as_str(), code.severity().as_str()));
-    assert_eq!(documented, codes.collect::<Vec<_>>());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_model::types::Availability;
 use blixard_proto::api::{self as proto, Problem};
-use blixard_proto::problem::ProblemCode;
+use blixard_proto::problem::{AlertClass as Class, Family, ProblemCode};
 use blixard_proto::state::{RolloutPhase, StandbyPurpose};
 use serde::{Deserialize, Serialize};
 
@@ -44,7 +44,11 @@ impl Key {
     }
 
     fn class(&self) -> Option<Class> {
-        ProblemCode::ALL.iter().find(|code| self.is(**code)).map(|code| class(*code))
+        ProblemCode::parse(&self.code).map(|code| code.row().alert)
+    }
+
+    fn family(&self) -> Option<Family> {
+        ProblemCode::parse(&self.code)?.row().family
     }
 
     /// Returns whether this is a failed update, and `other` is about one of that VM's instances.
@@ -55,13 +59,7 @@ impl Key {
 
     /// Returns whether a bad release can cause this problem of an instance.
     pub fn follows_bad_release(&self) -> bool {
-        let codes = [
-            ProblemCode::InstanceFailed,
-            ProblemCode::InstanceUnready,
-            ProblemCode::InstanceCrashLoop,
-            ProblemCode::InstanceDown,
-        ];
-        codes.into_iter().any(|code| self.is(code))
+        self.family() == Some(Family::Health)
     }
 
     /// Returns whether the loss of a host causes this problem too, so that one message covers both.
@@ -87,147 +85,6 @@ pub enum Urgency {
 pub struct Alert {
     pub problem: Problem,
     pub urgency: Urgency,
-}
-
-#[derive(Clone, Copy)]
-enum Class {
-    /// No normal operation causes it.
-    Fault,
-    /// Normal operations cause it for a while.
-    Transient,
-    /// The loss of a host causes it, and so does maintenance.
-    Consequence,
-    /// Likewise, and normal operations cause it for a while.
-    SlowConsequence,
-    /// It describes a choice of the operator, or each host reports it for itself.
-    Ignored,
-}
-
-#[deny(clippy::wildcard_enum_match_arm)]
-fn class(code: ProblemCode) -> Class {
-    use ProblemCode as Code;
-    match code {
-        Code::NoLeader
-        | Code::QuorumLost
-        | Code::StatusUnconfirmed
-        | Code::NoRedundancy
-        | Code::FailoverNeedsRestart
-        | Code::HypervisorOutdated
-        | Code::BootLoaderMissing
-        | Code::UserDataIgnored
-        | Code::HostDead
-        | Code::LivenessPaused
-        | Code::ManifestOverridden
-        | Code::SecretRotationReady
-        | Code::SpoofingDetected
-        | Code::FirewallFlowsFull
-        | Code::NoIpv4Route
-        | Code::TunnelFragments
-        | Code::CheckIgnored
-        | Code::SavedFilesKept
-        | Code::VolumesKept
-        | Code::VolumeSizeMismatch => Class::Ignored,
-        Code::FailoverWithoutHost
-        | Code::FailoverFrozen
-        | Code::ServerLagging
-        | Code::ReconcilerStalled
-        | Code::InstancePending
-        | Code::InstanceUnknown
-        | Code::InstancesSuspended
-        | Code::PlacementRuleViolated
-        | Code::StandbyUnavailable
-        | Code::StandbyUnreserved
-        | Code::ServiceUnavailable
-        | Code::FloatingAddressDown
-        | Code::PrimaryLost
-        | Code::FailoverUnconfirmed
-        | Code::WritesWaiting => Class::Consequence,
-        Code::RedundancyLost
-        | Code::HostRebootPending
-        | Code::UpdateWaiting
-        | Code::StandbyMissing
-        | Code::StandbyOutOfSync
-        | Code::CopyUnclean => Class::SlowConsequence,
-        Code::ClusterShutdown
-        | Code::RejoinPending
-        | Code::HostRemovalPending
-        | Code::HostUnregistered
-        | Code::FenceUnavailable
-        | Code::ManifestOutdated
-        | Code::ManifestPending
-        | Code::UpgradeRequired
-        | Code::CaRotationPending
-        | Code::SecretMismatch
-        | Code::SecretRotationBlocked
-        | Code::SecretRotationIncomplete
-        | Code::DrainBlocked
-        | Code::InstanceDown
-        | Code::ServerNotJoined
-        | Code::ServerNotMember
-        | Code::DiskSlow
-        | Code::LinkSlow
-        | Code::BridgeMissing
-        | Code::RunnerMissing => Class::Transient,
-        Code::HostUnreachable
-        | Code::ServerDiverged
-        | Code::ManifestRefused
-        | Code::PortFault
-        | Code::RollingRebootHalted
-        | Code::CertificateRenewalFailed
-        | Code::UpdateHalted
-        | Code::UpdateRolledBack
-        | Code::UpdateHeld
-        | Code::UpdateBlocked
-        | Code::InstanceFailed
-        | Code::InstanceUnready
-        | Code::InstanceDisconnected
-        | Code::InstanceCrashLoop
-        | Code::InstanceFencedRepeatedly
-        | Code::LivenessSuppressed
-        | Code::WatchdogMissing
-        | Code::ClockSkew
-        | Code::CertificateExpiring
-        | Code::ThawFailed
-        | Code::DiskSpaceLow
-        | Code::DiskFull
-        | Code::DiskFailed
-        | Code::DiskHanging
-        | Code::DiskLimitFailed
-        | Code::SharedStorageUnavailable
-        | Code::SharedStorageMismatch
-        | Code::ShareUnavailable
-        | Code::DiskIncompatible
-        | Code::UsbDeviceMissing
-        | Code::AddressConflict
-        | Code::HostAddressClaimed
-        | Code::AntiSpoofingFailed
-        | Code::NetworkUnavailable
-        | Code::UplinkDown
-        | Code::TunnelBroken
-        | Code::ServiceDegraded
-        | Code::FirewallNotEnforced
-        | Code::BackupOverdue
-        | Code::BackupFailed
-        | Code::BackupDamaged
-        | Code::BackupMissing
-        | Code::BackupRetentionFailed
-        | Code::BackupTestFailed
-        | Code::BackupUntested
-        | Code::VolumeMissing
-        | Code::VolumesInMemory
-        | Code::VolumeUnused
-        | Code::VolumeTooSmall
-        | Code::VolumeUnreserved
-        | Code::VolumeDamaged
-        | Code::VolumeConflict
-        | Code::MoveStuck
-        | Code::MigrationStuck
-        | Code::SavedFilesFull
-        | Code::SavedFilesTooLarge
-        | Code::TaskStuck
-        | Code::TaskClockSkew
-        | Code::NotificationFailed => Class::Fault,
-    }
 }
 
 /// A status, indexed by the subjects of problems.

@@ -4,28 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use super::ProblemCode as Code;
+use super::{EffectHint, Group, ProblemCode as Code};
 use crate::api::{Problem, StatusReply};
-
-/// What the loss of the quorum causes, besides the effects of the lost hosts.
-const OF_QUORUM: &[Code] = &[Code::NoLeader, Code::HostUnreachable, Code::InstancesSuspended, Code::WritesWaiting];
-/// What the loss of any host can cause.
-const OF_ANY_HOST: &[Code] = &[Code::FailoverFrozen, Code::FailoverWithoutHost];
-/// What the loss of a host causes if the problem's subject depends on that host.
-const OF_OWN_HOST: &[Code] = &[
-    Code::RedundancyLost,
-    Code::InstanceUnknown,
-    Code::InstancePending,
-    Code::InstancesSuspended,
-    Code::PrimaryLost,
-    Code::FailoverUnconfirmed,
-    Code::StandbyMissing,
-    Code::StandbyOutOfSync,
-    Code::StandbyUnavailable,
-    Code::WritesWaiting,
-    Code::ServiceUnavailable,
-    Code::FloatingAddressDown,
-];
 
 /// A problem, and those that follow from it.
 #[derive(Debug, serde::Serialize)]
@@ -38,8 +18,7 @@ pub struct ProblemGroup {
 /// Returns whether an effect of a lost host has a remedy that the hint for the host lacks.
 #[must_use]
 pub fn needs_own_hint(code: &str) -> bool {
-    let covered = [Code::RedundancyLost, Code::InstanceUnknown, Code::ServiceUnavailable, Code::WritesWaiting];
-    !covered.map(Code::as_str).contains(&code)
+    Code::parse(code).is_none_or(|code| code.row().hint == EffectHint::Own)
 }
 
 impl StatusReply {
@@ -56,7 +35,8 @@ impl StatusReply {
         for (index, problem) in problems.iter().enumerate() {
             let host = losses.cause_of(problem);
             // A lost quorum covers the lost hosts, so their effects are listed under it too.
-            let follows_from_quorum = quorum.is_some() && (host.is_some() || is_any(problem, OF_QUORUM));
+            let needs_quorum = matches!(group_of(problem), Group::Quorum | Group::OwnHostOrQuorum);
+            let follows_from_quorum = quorum.is_some() && (host.is_some() || needs_quorum);
             let cause = if follows_from_quorum { quorum } else { host };
 
             if let Some(cause) = cause
@@ -100,7 +80,7 @@ impl<'a> Losses<'a> {
         let hosts: BTreeMap<&str, usize> = problems
             .iter()
             .enumerate()
-            .filter(|(_, problem)| is_any(problem, &[Code::HostUnreachable, Code::HostDead]))
+            .filter(|(_, problem)| problem.is(Code::HostUnreachable) || problem.is(Code::HostDead))
             .filter_map(|(index, problem)| Some((problem.subject.as_ref()?.name.as_str(), index)))
             .collect();
         let first = hosts.values().copied().min();
@@ -133,11 +113,10 @@ impl<'a> Losses<'a> {
     }
 
     fn cause_of(&self, problem: &Problem) -> Option<usize> {
-        if is_any(problem, OF_ANY_HOST) {
-            return self.first;
-        }
-        if !is_any(problem, OF_OWN_HOST) {
-            return None;
+        match group_of(problem) {
+            Group::Alone | Group::Quorum => return None,
+            Group::AnyHost => return self.first,
+            Group::OwnHost | Group::OwnHostOrQuorum => {}
         }
 
         let subject = problem.subject.as_ref()?;
@@ -150,8 +129,8 @@ impl<'a> Losses<'a> {
     }
 }
 
-fn is_any(problem: &Problem, codes: &[Code]) -> bool {
-    codes.iter().any(|code| problem.is(*code))
+fn group_of(problem: &Problem) -> Group {
+    Code::parse(&problem.code).map_or(Group::Alone, |code| code.row().group)
 }
 
 #[cfg(test)]

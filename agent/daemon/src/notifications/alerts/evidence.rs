@@ -1,33 +1,9 @@
 //! Decides whether the absence of a problem from a status shows that it is resolved.
 
-use blixard_proto::problem::ProblemCode as Code;
+use blixard_proto::problem::{Family, ProblemCode as Code};
 use blixard_proto::state::InstanceState;
 
 use super::{Key, Situation};
-
-/// The codes of which one can take the place of another, for the same subject and without any recovery.
-const FAMILIES: [&[Code]; 7] = [
-    &[Code::ServerNotJoined, Code::ServerNotMember],
-    &[Code::DiskFull, Code::DiskFailed, Code::DiskHanging],
-    &[Code::FenceUnavailable, Code::WatchdogMissing],
-    &[Code::InstanceDown, Code::InstanceFailed, Code::InstanceUnready, Code::InstanceCrashLoop],
-    &[Code::ManifestOutdated, Code::ManifestPending],
-    &[Code::UpdateWaiting, Code::UpdateHalted, Code::UpdateHeld, Code::UpdateRolledBack],
-    &[
-        Code::StandbyMissing,
-        Code::StandbyOutOfSync,
-        Code::StandbyUnavailable,
-        Code::StandbyUnreserved,
-        Code::CopyUnclean,
-        Code::VolumeDamaged,
-        Code::PrimaryLost,
-        Code::FailoverUnconfirmed,
-    ],
-];
-
-/// The codes whose subject can change without any recovery. A failing target is a problem of the current leader, a
-/// host names only some of its missing runners, and a tunnel has two ends.
-const CHANGING_SUBJECTS: [Code; 3] = [Code::NotificationFailed, Code::RunnerMissing, Code::TunnelBroken];
 
 impl Situation<'_> {
     /// Returns whether a problem that the status lacks may still exist.
@@ -69,14 +45,14 @@ impl Situation<'_> {
 
     /// Returns whether the status has the problem under another key.
     fn has_changed(&self, key: &Key) -> bool {
-        if CHANGING_SUBJECTS.iter().any(|code| key.is(*code)) {
-            return self
+        match key.family() {
+            None => self.has_like(key, &key.code),
+            Some(Family::AnySubject) => self
                 .keys
                 .iter()
-                .any(|other| other.code == key.code && (other.resource == key.resource || key.resource.is_empty()));
+                .any(|other| other.code == key.code && (other.resource == key.resource || key.resource.is_empty())),
+            family => Code::ALL.iter().any(|code| code.row().family == family && self.has_like(key, code.as_str())),
         }
-        let related = FAMILIES.into_iter().filter(|family| family.iter().any(|code| key.is(*code))).flatten();
-        related.map(|code| code.as_str()).chain([key.code.as_str()]).any(|code| self.has_like(key, code))
     }
 
     /// Returns whether any host reports `code` for the subject and the resource of `key`.
