@@ -282,6 +282,9 @@ pub struct Node {
     #[prost(message, repeated, tag = "16")]
     #[serde(skip)]
     pub awaited_routes: ::prost::alloc::vec::Vec<AwaitedRoute>,
+    /// Number of unfinished tasks on the node.
+    #[prost(uint32, tag = "17")]
+    pub tasks: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AwaitedRoute {
@@ -290,9 +293,19 @@ pub struct AwaitedRoute {
     /// What the drain is waiting for, or the provider's error.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
-    /// Whether the new holder is unreachable, or its last call to the provider has failed. It retries by itself.
+    /// Whether the new holder is lost, or its last call to the provider has failed. It retries by itself.
     #[prost(bool, tag = "3")]
     pub has_failed: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListAwaitedRoutesRequest {
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListAwaitedRoutesReply {
+    #[prost(message, repeated, tag = "1")]
+    pub routes: ::prost::alloc::vec::Vec<AwaitedRoute>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -442,6 +455,9 @@ pub struct Instance {
     /// Whether its guest keeps exiting, even if it is running now.
     #[prost(bool, tag = "39")]
     pub is_in_crash_loop: bool,
+    /// Whether `blixard vm rollback` of the instance's VM would be accepted now.
+    #[prost(bool, tag = "40")]
+    pub can_roll_back: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1413,6 +1429,9 @@ pub struct VolumeReport {
     /// One for each floating address that the host can get from its provider.
     #[prost(message, repeated, tag = "11")]
     pub provider_routes: ::prost::alloc::vec::Vec<ProviderRoute>,
+    /// The id of the host's current boot. Empty in the reports of earlier releases.
+    #[prost(string, tag = "12")]
+    pub boot: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProviderRoute {
@@ -4915,6 +4934,31 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ReadLogProgress"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the providers' routes that the drain of a host waits for. Requires a quorum. Only for hosts.
+        pub async fn list_awaited_routes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListAwaitedRoutesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListAwaitedRoutesReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ListAwaitedRoutes",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ListAwaitedRoutes"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Deletes the saved files of an instance that has been removed.
         pub async fn delete_saved_files(
             &mut self,
@@ -5485,6 +5529,14 @@ pub mod api_server {
             request: tonic::Request<super::ReadLogProgressRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ReadLogProgressReply>,
+            tonic::Status,
+        >;
+        /// Returns the providers' routes that the drain of a host waits for. Requires a quorum. Only for hosts.
+        async fn list_awaited_routes(
+            &self,
+            request: tonic::Request<super::ListAwaitedRoutesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListAwaitedRoutesReply>,
             tonic::Status,
         >;
         /// Deletes the saved files of an instance that has been removed.
@@ -8807,6 +8859,51 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadLogProgressSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ListAwaitedRoutes" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListAwaitedRoutesSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::UnaryService<super::ListAwaitedRoutesRequest>
+                    for ListAwaitedRoutesSvc<T> {
+                        type Response = super::ListAwaitedRoutesReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListAwaitedRoutesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::list_awaited_routes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListAwaitedRoutesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -77,6 +77,7 @@ pub enum Rpc {
     ReadFirewall,
     ReadHostFirewall,
     ReadLogProgress,
+    ListAwaitedRoutes,
     DeleteSavedFiles,
 }
 
@@ -157,6 +158,7 @@ impl Rpc {
         Self::ReadFirewall,
         Self::ReadHostFirewall,
         Self::ReadLogProgress,
+        Self::ListAwaitedRoutes,
         Self::DeleteSavedFiles,
     ];
 
@@ -237,6 +239,7 @@ impl Rpc {
             Self::ReadFirewall => "ReadFirewall",
             Self::ReadHostFirewall => "ReadHostFirewall",
             Self::ReadLogProgress => "ReadLogProgress",
+            Self::ListAwaitedRoutes => "ListAwaitedRoutes",
             Self::DeleteSavedFiles => "DeleteSavedFiles",
         }
     }

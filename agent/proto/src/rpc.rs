@@ -184,6 +184,7 @@ impl Rpc {
             Self::ReadFirewall => (Some(Viewer), Denied, Server, Safe, NotAudited),
             Self::ReadHostFirewall => (Some(Viewer), Denied, NamedHost, Safe, NotAudited),
             Self::ReadLogProgress => (Some(Viewer), Denied, Leader, Safe, NotAudited),
+            Self::ListAwaitedRoutes => (None, Denied, Server, Safe, NotAudited),
             Self::DeleteSavedFiles => (Some(Admin), Denied, Server, Unsafe, ByCommand),
             Self::ExchangeNotifications => (None, Denied, Server, Safe, NotAudited),
         };

@@ -237,7 +237,6 @@ mod tests {
                 consistency_check_ticks: u64::MAX / 2,
                 level_raise_delay_ticks: 1,
                 prefetcher: crate::server::Prefetcher::new(std::sync::Arc::new(())),
-                awaits_route: Box::new(|_, _| false),
             });
             handle.wait_for_cluster().await.unwrap();
             let arm = Command::Arm { node: NodeId(1), expected: NodeEpoch(0), nonce: Nonce([0; 16]), machine: None };

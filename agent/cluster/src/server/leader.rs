@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use blixard_core::driver::{RaftRole, Transfer, TransferReason};
 use blixard_core::schedule::maintenance::admission::{self, InFlight};
-use blixard_core::schedule::maintenance::{reboots, shutdown};
+use blixard_core::schedule::maintenance::{reboots, routes, shutdown};
 use blixard_core::schedule::{self, ClockMonitor, LeaderClock, Pass, SLICE_BUDGET};
 use blixard_core::{membership, state};
 use blixard_model::command::{Command, CommandResponse, LogEntry, Reply};
@@ -183,9 +183,13 @@ impl Server {
     /// Takes the next step towards the desired set of servers, and forgets removed nodes that are no longer servers.
     fn change_servers(&mut self) {
         let status = self.driver.status();
+        let clock = self.clock();
         let (step, removable) = {
             let view = self.view.read();
-            let removable: Vec<_> = membership::removable_nodes(&view.state, &status.membership).collect();
+            // A host forwards what its provider still delivers, but only for as long as it is a member.
+            let removable: Vec<_> = membership::removable_nodes(&view.state, &status.membership)
+                .filter(|node| routes::awaited(&view.state, &self.handle.route_reports(), *node, clock).is_empty())
+                .collect();
             let lost_after_ticks = ticks_of(view.state.settings().replace_servers_after_seconds);
             let is_lost =
                 |node| node != self.node_id && self.liveness.is_unreachable_for(node, self.ticks, lost_after_ticks);
@@ -212,10 +216,6 @@ impl Server {
         }
 
         for node in removable {
-            // A host forwards what its provider still delivers, but only for as long as it is a member.
-            if (self.awaits_route)(&self.handle, node) {
-                continue;
-            }
             tracing::info!(%node, "deleting the record of a removed host");
             self.propose_decision(Command::ForgetNode { node });
         }

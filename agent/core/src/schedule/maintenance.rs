@@ -6,5 +6,6 @@ pub(super) mod drains;
 pub mod migrations;
 pub mod reboots;
 pub(super) mod rollouts;
+pub mod routes;
 pub mod shutdown;
 pub(super) mod stops;

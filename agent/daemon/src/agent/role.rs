@@ -248,7 +248,6 @@ where
         let bootstrap = if state.cluster().is_none() { enrollment.bootstrap_command.clone() } else { None };
         let level_raise_delay_ticks = server::ticks_of(self.config.cluster.raise_level_after_seconds);
         let prefetcher = Prefetcher::new(Arc::new(PeerStore::new(self.config.name(), &self.api)));
-        let api = self.api.clone();
         Ok(ServerParts {
             common,
             raft,
@@ -260,7 +259,6 @@ where
             consistency_check_ticks: check_ticks,
             level_raise_delay_ticks,
             prefetcher,
-            awaits_route: Box::new(move |handle, node| api.awaits_route(handle, node)),
         })
     }
 

@@ -19,6 +19,7 @@ pub(super) mod notifications;
 mod operation_plan;
 pub(super) mod power_off;
 pub(super) mod prefetch;
+mod provider_routes;
 mod rehearsability;
 pub(super) mod runners;
 mod saved_files;

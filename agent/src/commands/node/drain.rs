@@ -219,7 +219,10 @@ fn drain_progress(name: &NodeName, status: &proto::StatusReply) -> WaitState {
 pub(super) fn failed_route(name: &NodeName, status: &proto::StatusReply, next_step: &str) -> Option<String> {
     let member = status.nodes.iter().find(|member| member.name == name.as_str())?;
     let failed = member.awaited_routes.iter().find(|route| route.has_failed)?;
-    (member.held as usize == member.awaited_routes.len()).then(|| {
+    let has_workloads = member.tasks > 0
+        || status.instances.iter().any(|instance| instance.node == member.name)
+        || !floating_on(&member.name, status).is_empty();
+    (!has_workloads).then(|| {
         format!(
             "{name} may still receive the traffic of a floating address: {}\n\
              hint: keep {name} running; fix the cause, and {next_step}",
@@ -238,13 +241,11 @@ pub(super) fn remaining_workloads(member: &proto::Node, status: &proto::StatusRe
     }
 
     let placed: Vec<_> = status.instances.iter().filter(|instance| instance.node == *host).collect();
-    let ports = status.services.iter().flat_map(|service| &service.ports);
-    let floating: BTreeSet<_> = ports.filter(|port| port.holder == *host).map(|port| &port.address).collect();
-    let tasks = (member.held as usize).saturating_sub(placed.len() + floating.len() + member.awaited_routes.len());
-    let held = format!("{} and {}", amounts::count(placed.len(), "instance"), amounts::count(tasks, "task"));
+    let held =
+        format!("{} and {}", amounts::count(placed.len(), "instance"), amounts::count(member.tasks as usize, "task"));
 
     let mut clauses = vec![format!("{host} still has {held}")];
-    for address in floating {
+    for address in floating_on(host, status) {
         clauses.push(format!("it has not released the floating address {address}"));
     }
     clauses.extend(member.awaited_routes.iter().map(|route| route.reason.clone()));
@@ -257,6 +258,12 @@ pub(super) fn remaining_workloads(member: &proto::Node, status: &proto::StatusRe
         clauses.push(format!("the backup of {instance} has yet to follow its volumes"));
     }
     Some(clauses.join("; "))
+}
+
+/// Returns the floating addresses that `host` holds.
+fn floating_on<'a>(host: &str, status: &'a proto::StatusReply) -> BTreeSet<&'a str> {
+    let ports = status.services.iter().flat_map(|service| &service.ports);
+    ports.filter(|port| port.holder == host).map(|port| port.address.as_str()).collect()
 }
 
 /// Returns whether an instance has stopped but still needs `host`, which has its volumes. It does so until its standby
@@ -303,7 +310,8 @@ mod tests {
 
     #[test]
     fn a_drain_reports_the_remaining_workloads_and_their_reasons() {
-        let member = |held| proto::Node { name: "alpha".to_owned(), held, ..proto::Node::default() };
+        let member =
+            |held: u32| proto::Node { name: "alpha".to_owned(), held, tasks: held.min(1), ..proto::Node::default() };
         let instance = |name: &str, node: &str, reason: &str| {
             let [name, node, reason] = [name, node, reason].map(str::to_owned);
             proto::Instance { name, node, reason, state: "running".to_owned(), ..proto::Instance::default() }
@@ -323,15 +331,16 @@ mod tests {
     #[test]
     fn a_providers_error_fails_a_drain_once_nothing_else_remains() {
         let name: NodeName = "alpha".parse().unwrap();
-        let status = |held, has_failed| {
+        let status = |tasks, has_failed| {
             let awaited_routes = vec![proto::AwaitedRoute { reason: "no route".into(), has_failed, ..<_>::default() }];
-            let nodes = vec![proto::Node { name: name.to_string(), held, awaited_routes, ..<_>::default() }];
+            let nodes =
+                vec![proto::Node { name: name.to_string(), held: tasks + 1, tasks, awaited_routes, ..<_>::default() }];
             proto::StatusReply { nodes, ..<_>::default() }
         };
         let fails =
-            [(1, false), (2, true), (1, true)].map(|(held, failed)| failed_route(&name, &status(held, failed), ""));
+            [(0, false), (1, true), (0, true)].map(|(tasks, failed)| failed_route(&name, &status(tasks, failed), ""));
         assert_eq!(fails.map(|error| error.is_some()), [false, false, true]);
-        let waiting = status(1, false);
+        let waiting = status(0, false);
         let text = "alpha still has 0 instances and 0 tasks; no route";
         assert_eq!(remaining_workloads(&waiting.nodes[0], &waiting).as_deref(), Some(text));
     }

@@ -236,6 +236,10 @@ with subtest("a host is removed only once its provider has switched"), without_l
     error = alpha.fail(f"blixard node remove {host.name} --yes 2>&1", timeout=2 * MAX_WAIT)
     assert f"cannot get {PUBLIC} from its provider" in error, error
     assert f"keep {host.name} running" in str(status(alpha)["problems"])
+    host.succeed("systemctl stop blixard")
+    wait_for("the absence", lambda: row(status(alpha)["nodes"], "name", host.name), lambda node: not node["alive"])
+    assert row(status(alpha)["nodes"], "name", host.name)["held"] == 1, "the host forwards without its agent"
+    host.succeed("systemctl start --no-block blixard")
     Robot.is_locked = False
 assert routed_host() is not host
 

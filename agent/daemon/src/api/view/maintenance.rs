@@ -10,6 +10,8 @@ use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::ErrorText;
 
+use super::provider_routes;
+
 const RESUME_HINT: &str = "resume it with `blixard rollout reboot`, or cancel it with `blixard rollout end`";
 
 /// Returns the object of "waiting for", for a stop that the disruption budget does not allow.
@@ -131,7 +133,12 @@ pub fn pending_reboot(state: &State, node: NodeId) -> Option<Problem> {
 }
 
 /// Returns the progress of a rolling reboot.
-pub fn reboots(state: &State, lagging: &[NodeId], clock: LeaderClock) -> Option<proto::Reboots> {
+pub fn reboots(
+    state: &State,
+    lagging: &[NodeId],
+    routes: &provider_routes::Reported,
+    clock: LeaderClock,
+) -> Option<proto::Reboots> {
     let reboots = state.rolling_reboot()?;
     let wait = reboots::wait(state, lagging, clock).and_then(|wait| match wait {
         RebootWait::Server(node) if state.is_alive(node) && lagging.contains(&node) => {
@@ -148,10 +155,12 @@ pub fn reboots(state: &State, lagging: &[NodeId], clock: LeaderClock) -> Option<
         }
         RebootWait::Drain(_) | RebootWait::Boot(_) => None,
     });
+    let awaited_routes = reboots.current.map_or_default(|node| provider_routes::awaited(state, routes, node, clock));
+    let route = awaited_routes.into_iter().next().map(|route| route.reason);
     Some(proto::Reboots {
         now: reboots.current.map_or_default(|node| state.name_of(node)),
         left: reboots.pending.iter().map(|node| state.name_of(*node)).collect(),
-        reason: reboots.halted.clone().or(wait).unwrap_or_default(),
+        reason: reboots.halted.clone().or(wait).or(route).unwrap_or_default(),
         halted: reboots.halted.is_some(),
     })
 }
