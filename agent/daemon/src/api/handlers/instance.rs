@@ -24,6 +24,7 @@ use blixard_model::unit::{HostUsage, Usage, VmUnit};
 use blixard_proto::api as proto;
 use blixard_proto::compat::mark_outdated_agent;
 use blixard_proto::rpc::{Routing, Rpc};
+use blixard_proto::state::VolumeOperation;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use http_body_util::BodyExt as _;
 use prost::Message as _;
@@ -31,6 +32,7 @@ use tonic::Status;
 
 use super::prefetch;
 use crate::api::middleware::routing::{forward_to_server, method, routing_of};
+use crate::api::view::surviving_copies::unconfirmed_home_error;
 use crate::api::{ApiService, check_size, parse, to_status};
 use crate::config::Backups;
 use crate::usage::History;
@@ -187,6 +189,18 @@ impl Target {
     }
 }
 
+/// Returns the instance whose own volumes `request` would restore from a backup or a snapshot.
+fn restored_instance(request: &ReplayRequest) -> Option<InstanceId> {
+    use VolumeOperation::{PlanRestore, PlanRollback, Restore, Rollback};
+
+    if Rpc::from_name(method(request)) != Some(Rpc::StartVolumeJob) {
+        return None;
+    }
+    let spec = proto::StartVolumeJobRequest::decode(request.body().message()).ok()?.spec?;
+    let restores = matches!(spec.operation()?, Restore | PlanRestore | Rollback | PlanRollback);
+    if restores && spec.restore_as.is_empty() { spec.instance.parse().ok() } else { None }
+}
+
 impl ApiService {
     /// Handles a host-scoped request locally, or forwards it to its target host.
     pub async fn handle_host_scoped(&self, handle: &Handle, request: ReplayRequest) -> ApiResponse {
@@ -211,6 +225,12 @@ impl ApiService {
             // A worker knows only its own instances.
             (false, _) => return forward_to_server(handle, request).await,
         };
+        if let Some(id) = restored_instance(&request)
+            && let Some(error) = self.read(|state, _| unconfirmed_home_error(state, node, &id))?
+        {
+            return Err(Status::unavailable(error));
+        }
+
         mark_for_host(&mut request);
         let prefix = target.prefix(&name);
         let timeout = host_response_timeout(&request);

@@ -184,8 +184,10 @@ impl Planner<'_> {
             .is_some_and(|member| matches!(member.availability, Availability::Cordoned | Availability::Draining));
         let returns = availability == Availability::Rebooting && !is_cordoned;
         let until = if returns { format!("until {host} has rebooted") } else { format!("until {host} is uncordoned") };
+        let unprotected = if returns { until.clone() } else { format!("{until} or another host has a copy") };
+        self.demote_primaries(node, &unprotected);
         self.evacuate(node, &until);
-        self.lose_standbys(node, &if returns { until } else { format!("{until} or another host has a copy") });
+        self.lose_standbys(node, &unprotected);
         self.await_tasks(node);
         if !state.is_alive(node) {
             self.plan.warnings.push(format!("{host} is unreachable, so it cannot be drained until it returns"));
@@ -245,8 +247,11 @@ impl Planner<'_> {
 
     fn confirm_dead(&mut self, node: NodeId, abandon_volumes: bool) {
         let until = format!("until {} returns", self.state.name_of(node));
+        let unprotected = format!("{until} or another host has a copy");
+        self.demote_primaries(node, &unprotected);
+        self.suggest_restores();
         self.evacuate(node, &until);
-        self.lose_standbys(node, &format!("{until} or another host has a copy"));
+        self.lose_standbys(node, &unprotected);
         self.assume_dead(node);
         if abandon_volumes {
             self.abandon_volumes_on(node);

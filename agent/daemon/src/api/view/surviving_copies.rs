@@ -5,6 +5,7 @@ use blixard_model::refusal::{Refusal, RefusalReason};
 use blixard_model::replication::Fate;
 use blixard_model::types::{InstanceId, NodeId};
 
+use super::lost_host::return_step;
 use super::standbys::accept_command;
 
 /// Returns how an instance can continue without the volumes on its primary, if another reachable host has a copy.
@@ -29,6 +30,41 @@ pub fn safe_step(state: &State, id: &InstanceId) -> Option<String> {
         Some(_) => format!("run `blixard volume restore-copy {} --on {host} --restart`", copy.name),
         None => format!("wait until {host} offers the volumes that it had before the last move"),
     })
+}
+
+/// Returns how an instance without a standby can continue once the host of its volumes is confirmed dead.
+pub(super) fn restore_step(state: &State, id: &InstanceId) -> String {
+    safe_step(state, id)
+        .unwrap_or_else(|| format!("restore a backup with `blixard volume restore {id} --restart --on HOST`"))
+}
+
+/// Returns the reason and the hint of a pending instance whose only volumes are on a host that is confirmed dead.
+pub fn dead_home_reason(state: &State, id: &InstanceId) -> Option<String> {
+    let home = state.volumes_on(id).filter(|home| state.is_confirmed_dead(*home))?;
+    // A restore elsewhere would not start these. With a standby, the problem of a lost primary has the steps.
+    let is_pinned = state.desired_spec(id)?.host.is_some();
+    if is_pinned || state.standby(id).is_some() || !state.absent().is_empty() || state.shutdown().is_some() {
+        return None;
+    }
+    Some(format!(
+        "its volumes are on {}, which is confirmed dead\nhint: {}; if it is permanently lost, {}",
+        state.name_of(home),
+        return_step(state, home),
+        restore_step(state, id)
+    ))
+}
+
+/// Returns why `node` cannot restore an instance, if it has the volumes and is unreachable but not confirmed dead.
+pub fn unconfirmed_home_error(state: &State, node: NodeId, id: &InstanceId) -> Option<String> {
+    if state.volumes_on(id) != Some(node) || state.is_alive(node) || state.is_confirmed_dead(node) {
+        return None;
+    }
+    let host = state.name_of(node);
+    Some(format!(
+        "cannot restore {id}: its volumes are on {host}, which is unreachable; hint: {}; if it is permanently lost, \
+         power it off, run `blixard node confirm-dead {host}`, and repeat the restore",
+        return_step(state, node)
+    ))
 }
 
 /// Returns whether `node` has the volumes of an instance, and no other host has a current copy.

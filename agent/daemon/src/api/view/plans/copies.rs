@@ -9,6 +9,7 @@ use blixard_model::types::{Hypervisor, InstanceId, NodeId, Timestamp};
 use blixard_proto::state::copy_date;
 
 use super::super::standbys::accept_command;
+use super::super::surviving_copies::restore_step;
 use super::{MOVE, Planner, START, host_of};
 
 /// Returns the new standby of each instance that stays protected while its standby `node` is removed.
@@ -97,6 +98,29 @@ impl Planner<'_> {
         let accept = |at| format!("to continue from the older copy of {id}, then run {}", accept_command(id, at));
         self.plan.notes.extend(standby.complete_at.map(accept));
         format!("its copy on {host} is not in sync")
+    }
+
+    /// Warns about the instances that leave `node` for their standbys. It becomes their standby, and cannot take them
+    /// back `until` some event.
+    pub(super) fn demote_primaries(&mut self, node: NodeId, until: &str) {
+        let state = self.state;
+        let host = state.name_of(node);
+        for PlannedDeparture { instance: id, outcome, .. } in self.departures.iter().filter(|one| one.from == node) {
+            let is_replicated = state.volume_spec(id).is_some_and(|spec| spec.volumes.is_replicated());
+            let keeps_volumes = outcome.target().is_some() && !matches!(outcome, DrainOutcome::MovesWithoutVolumes(_));
+            if is_replicated && keeps_volumes && state.volumes_on(id) == Some(node) {
+                self.plan.warnings.push(format!("{host} becomes the standby of {id}, which cannot fail over {until}"));
+            }
+        }
+    }
+
+    /// Names the next step for each instance that stays down with the volumes on a dead host, and has no standby.
+    pub(super) fn suggest_restores(&mut self) {
+        for PlannedDeparture { instance: id, outcome, preempted_by, .. } in &self.departures {
+            if *outcome == DrainOutcome::DownWithVolumes && preempted_by.is_none() && self.state.standby(id).is_none() {
+                self.plan.notes.push(format!("to start {id} on another host, then {}", restore_step(self.state, id)));
+            }
+        }
     }
 
     /// Warns about the instances whose standby is `node`. They lack its protection `until` some event.
