@@ -12,7 +12,7 @@ use crate::power_off::ApiTransport;
 /// Starts `vm`, including the instances that have exited. Its other instances are not affected.
 ///
 /// # Errors
-/// An instance stays down.
+/// An instance stays down, or stays paused.
 pub async fn start_vm(client: &ApiClient<impl ApiTransport>, vm: &str) -> Result<(), Status> {
     let mut client = client.clone();
 
@@ -20,7 +20,7 @@ pub async fn start_vm(client: &ApiClient<impl ApiTransport>, vm: &str) -> Result
     let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
     let status = client.status(request).await?.into_inner();
     let has_quorum = status.cluster.is_some_and(|cluster| cluster.quorum);
-    let mut result = check_reachable(&status.instances, vm);
+    let mut result = check_reachable(&status.instances, vm).and(check_not_paused(&status.instances, vm));
     let mut exited = status.instances;
     exited.retain(|instance| instance.vm == vm && has_exited(instance));
 
@@ -53,6 +53,17 @@ fn check_reachable(instances: &[proto::Instance], vm: &str) -> Result<(), Status
     }
 }
 
+/// Fails if an instance is paused. A start does not end a pause, which someone may rely on.
+fn check_not_paused(instances: &[proto::Instance], vm: &str) -> Result<(), Status> {
+    match instances.iter().find(|instance| instance.vm == vm && instance.state() == Some(InstanceState::Paused)) {
+        Some(proto::Instance { name, .. }) => Err(Status::failed_precondition(format!(
+            "cannot start {name}: the instance is paused\n\
+             hint: run `blixard vm resume {name}`; `blixard explain {name}` shows why it is paused"
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Returns whether an instance is down on its own. One that a user or the fence has stopped has no time of exit.
 fn has_exited(instance: &proto::Instance) -> bool {
     matches!(instance.state(), Some(InstanceState::Stopped | InstanceState::Failed)) && instance.since != 0
@@ -71,5 +82,15 @@ mod tests {
         });
         assert!(check_reachable(&instances, "app").is_err());
         check_reachable(&instances, "db").unwrap();
+    }
+
+    #[test]
+    fn a_start_of_a_paused_guest_fails_and_advises_a_resume() {
+        let instances = [("app", InstanceState::Paused), ("db", InstanceState::Running)].map(|(vm, state)| {
+            proto::Instance { name: format!("{vm}-0"), vm: vm.into(), state: state.to_string(), ..<_>::default() }
+        });
+        let refusal = check_not_paused(&instances, "app").unwrap_err();
+        assert!(refusal.message().contains("hint: run `blixard vm resume app-0`"), "{refusal}");
+        check_not_paused(&instances, "db").unwrap();
     }
 }
