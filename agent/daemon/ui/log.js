@@ -49,7 +49,7 @@ class LogReader {
       for await (const batch of objects(response)) {
         const added = /** @type {LogLine[]} */ (batch.lines).filter((line) => line.at > shownUntil);
         if (mayHaveGap && added.length && added.length === batch.lines.length) {
-          added.unshift({ at: added[0].at, text: GAP, by_systemd: true });
+          added.unshift({ at: added[0].at, text: GAP, instance: "", by_systemd: true });
         }
         mayHaveGap &&= !batch.lines.length;
         progress.last = added.at(-1)?.at ?? progress.last;

@@ -361,7 +361,6 @@ pub struct Instance {
     #[prost(string, tag = "8")]
     pub reason: ::prost::alloc::string::String,
     #[prost(uint64, tag = "9")]
-    #[serde(skip)]
     pub generation: u64,
     #[prost(string, tag = "10")]
     pub runner: ::prost::alloc::string::String,
@@ -406,7 +405,6 @@ pub struct Instance {
     pub volumes_host: ::prost::alloc::string::String,
     /// Whether that node has yet to turn its copy into the instance's volumes.
     #[prost(bool, tag = "23")]
-    #[serde(skip)]
     pub installing_copy: bool,
     /// Absent unless the instance is migrating live, or a user has requested that.
     #[prost(message, optional, tag = "24")]
