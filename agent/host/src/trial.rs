@@ -75,7 +75,7 @@ pub struct Trial<'a> {
 }
 
 impl<'a> Trial<'a> {
-    /// Boots `system` on the disks of `view`. A `test` gets the limits of the instance.
+    /// Boots `system` on the disks of `view`, with the limits of its instance.
     ///
     /// # Errors
     /// `Account`, `Files`, `Start`.
@@ -160,9 +160,7 @@ pub fn remove(directory: &TrialDir) -> Result<(), TrialError> {
 /// Starts the sandbox, and sends it the plan.
 fn start_unit(directory: &TrialDir, plan: &SandboxPlan) -> io::Result<UnixStream> {
     let listener = directory::listen(directory.run_path(), JOB_SOCKET)?;
-    if plan.test.is_some() {
-        set_limits(directory, &plan.system.unit)?;
-    }
+    set_limits(directory, &plan.system.unit)?;
     run_tool(Command::new("systemctl").args(["start", &directory.unit()]), "")?;
     // The unit counts as started only once it has connected.
     listener.set_nonblocking(true)?;

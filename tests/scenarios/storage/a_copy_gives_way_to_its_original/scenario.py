@@ -69,6 +69,8 @@ with subtest("a snapshot of the original ends a copy, and so does its time limit
     start_copy()
     assert all(part in leftovers() for part in ["blixard-trial@", "\ndb-0.", ".trial\n", "/vms/#"]), leftovers()
     assert "another" in alpha.fail("blixard vm try db 2>&1 < /dev/null")
+    limits = alpha.succeed("systemctl show --value -p MemoryMax -p CPUQuotaPerSecUSec 'blixard-trial@*'").split()
+    assert len(limits) == 2 and "infinity" not in limits, limits
     alpha.succeed("blixard volume snapshot db", timeout=MAX_WAIT)
     wait_for_end("error: the copy was ended: a backup, snapshot, restore or move needs the volumes of the original")
     alpha.wait_until_succeeds("blixard events | grep 'test copy of db-0 cancelled'")
