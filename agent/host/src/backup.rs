@@ -3,6 +3,7 @@
 pub mod capture;
 pub mod catalog;
 pub mod create;
+mod elsewhere;
 pub mod error;
 mod excluded;
 pub mod guest;

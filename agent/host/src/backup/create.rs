@@ -7,6 +7,7 @@ use blixard_sys::ErrorText;
 
 use super::capture::CapturePurpose;
 use super::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry};
+use super::elsewhere::latest_elsewhere;
 use super::error::OperationError;
 use super::operation::{Made, Operation};
 use super::targets::{BackupStore, Reuse};
@@ -141,7 +142,12 @@ impl Operation<'_> {
             }
 
             if let Some(kind) = self.target {
-                history.made_in.insert(kind, self.scope_of(store));
+                let scope = self.scope_of(store);
+                if let Some((previous, _)) = latest_elsewhere(history, kind, &scope, catalog.entries()) {
+                    history.left_in.entry(kind).or_default().insert(previous);
+                }
+                history.left_in.entry(kind).and_modify(|scopes| _ = scopes.remove(&scope));
+                history.made_in.insert(kind, scope);
                 let latest = history.latest.entry(kind).or_default();
                 latest.record_backup(name, *sequence, |earlier| catalog.get(earlier).is_some());
             }

@@ -71,6 +71,9 @@ pub struct BackupHistory {
     pub read_since_damage: BTreeMap<String, BTreeSet<String>>,
     /// For each configured target, the server or share that got the last backup, or else the host that made it.
     pub made_in: BTreeMap<TargetKind, String>,
+    /// The earlier values of `made_in`, whose backups the next target did not have.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub left_in: BTreeMap<TargetKind, BTreeSet<String>>,
     /// The configured targets to which the last attempt has not succeeded, or not yet.
     pub unfinished: BTreeSet<TargetKind>,
     /// The configured targets that had none of the earlier backups when they were last listed.
@@ -104,12 +107,17 @@ pub struct LatestBackup {
 }
 
 impl LatestBackup {
+    /// Returns whether a listed backup is this one or a later one. After a failover, the note may name a backup that
+    /// retention has since replaced.
+    pub(crate) fn is_covered_by(&self, name: &str, sequence: u64) -> bool {
+        name == self.name || sequence > self.sequence
+    }
+
     /// Records a listing of the target, which has the backups `listed` with their sequence numbers.
     ///
     /// A target that lacks the latest backup, but has one that was absent before, is another disk of a rotation.
     pub(crate) fn record_listing(&mut self, listed: &[(&String, u64)]) {
-        // After a failover, the note may name a backup that retention has since replaced.
-        let is_present = listed.iter().any(|(name, sequence)| **name == self.name || *sequence > self.sequence);
+        let is_present = listed.iter().any(|(name, sequence)| self.is_covered_by(name, *sequence));
         let is_rotated = listed.iter().any(|(name, _)| self.absent.contains(name));
         self.vanished = (!is_present && !is_rotated).then(|| self.name.clone());
 

@@ -143,6 +143,51 @@ fn backups_that_have_vanished_are_noted_until_the_target_has_one_again() {
     assert!(host.damage(&host.store()).is_empty() && !has_vanished());
 }
 
+/// Returns the warnings of a listing.
+fn elsewhere(host: &Host) -> Vec<String> {
+    let listed = host.operation().list(&host.store()).unwrap();
+    host.operation().backups_elsewhere(&host.store(), listed.iter().map(|(entry, _)| entry))
+}
+
+/// Makes `host` another one, which has its volumes now.
+fn move_to(host: &mut Host, name: &str) {
+    host.peers = vec![std::mem::replace(&mut host.node, name.parse().unwrap())];
+}
+
+#[test]
+fn after_a_move_a_listing_names_the_host_whose_directory_has_the_backups() {
+    let (dir, mut host) = new_host();
+    host.configured.set(Some(TargetKind::Directory));
+    let name = host.back_up("monday", 2);
+    assert_eq!(elsewhere(&host), [""; 0]);
+
+    move_to(&mut host, "beta");
+    fs::rename(host.target().join("db-0"), dir.path().join("on-alpha")).unwrap();
+    let command = "`blixard volume backups db-0 --target directory --on alpha`";
+    let latest = format!("the latest backup, {name}, is in the directory target of alpha; {command} lists it");
+    assert_eq!(elsewhere(&host), [latest]);
+
+    host.now.set(host.now.get() + 1000);
+    host.back_up("tuesday", 2);
+    assert_eq!(
+        elsewhere(&host),
+        [format!("earlier backups are in the directory target of alpha; {command} lists them")]
+    );
+    host.peers.clear();
+    assert_eq!(elsewhere(&host), [""; 0], "alpha was removed");
+}
+
+#[test]
+fn no_backups_are_elsewhere_if_the_hosts_share_their_directory() {
+    let (_dir, mut host) = new_host();
+    host.configured.set(Some(TargetKind::Directory));
+    host.back_up("monday", 1);
+    move_to(&mut host, "beta");
+    assert_eq!(elsewhere(&host), [""; 0]);
+    host.back_up("tuesday", 1);
+    assert_eq!(elsewhere(&host), [""; 0]);
+}
+
 #[test]
 fn the_loss_of_the_latest_backup_is_noted_until_a_later_one_is_found() {
     let (_dir, host) = new_host();

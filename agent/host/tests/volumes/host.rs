@@ -33,6 +33,8 @@ pub struct Host {
     pub root: PathBuf,
     pub volumes: VolumeDir,
     pub node: NodeName,
+    /// The other members of its cluster.
+    pub peers: Vec<NodeName>,
     pub instance: InstanceId,
     pub cluster: ClusterId,
     /// The kind of the target, if the host's configuration names it.
@@ -66,7 +68,7 @@ impl GuestControl for Host {
     }
 
     fn is_member(&self, host: &NodeName) -> bool {
-        *host == self.node
+        *host == self.node || self.peers.contains(host)
     }
 
     fn set_paused(&self, paused: bool) -> Result<(), String> {
@@ -84,6 +86,7 @@ impl Host {
             root: root.to_owned(),
             volumes: VolumeDir::new(root),
             node: "alpha".parse().unwrap(),
+            peers: Vec::new(),
             instance: "db-0".parse().unwrap(),
             cluster: PRODUCTION.parse().unwrap(),
             configured: Cell::new(None),

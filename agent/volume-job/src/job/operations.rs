@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use blixard_daemon::config::Config;
-use blixard_host::backup::catalog::BackupMetadata;
+use blixard_host::backup::catalog::{BackupMetadata, CatalogEntry};
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl as _, RunState};
 use blixard_host::backup::verify::BackupVerdict;
@@ -111,8 +111,10 @@ impl VolumeJobRun {
     }
 
     fn list(&self, target: &OpenTarget<'_>) -> Result<JobOutcome, JobError> {
-        let verdicts = target.operation.list(&*target.store)?;
-        let mut warnings = Vec::from_iter(self.mount_warning(&*target.store));
+        let listed = target.operation.list(&*target.store);
+        let mut warnings = self.warn_of_backups_elsewhere(target, listed.iter().flatten().map(|(entry, _)| entry))?;
+        let verdicts = listed?;
+        warnings.extend(self.mount_warning(&*target.store));
         warnings.extend(verdicts.iter().filter_map(|(entry, _)| partial_warning(entry)));
         let backups = self.describe(target, verdicts);
         if target.operation.target.is_some() && !self.volumes.path(&self.instance.to_string()).exists() {
@@ -127,6 +129,17 @@ impl VolumeJobRun {
             warnings,
             backups,
         })
+    }
+
+    /// Returns where the backups are that this host cannot list. Also records that, in case the job fails without them.
+    pub(super) fn warn_of_backups_elsewhere<'e>(
+        &self,
+        target: &OpenTarget<'_>,
+        listed: impl IntoIterator<Item = &'e CatalogEntry>,
+    ) -> Result<Vec<String>, JobError> {
+        let warnings = target.operation.backups_elsewhere(&*target.store, listed);
+        self.recorder.update(|record| record.job.warnings.clone_from(&warnings))?;
+        Ok(warnings)
     }
 
     /// Returns the backups of `verdicts` as the API reports them.

@@ -34,10 +34,10 @@ impl VolumeJobRun {
         let catalog = store.catalog(&self.progress)?;
         // With `--as`, the job's instance is not the one whose history is remembered.
         let target = OpenTarget { store, operation: Operation { instance: &self.source, ..operation } };
+        let mut warnings = self.warn_of_backups_elsewhere(&target, catalog.entries())?;
         let chosen = target.operation.choose(&catalog, self.name())?;
         self.ensure_common_image(chosen, role)?;
 
-        let mut warnings = Vec::new();
         if self.name().is_none()
             && let Some(Backup { name, .. }) = catalog.passed_over(chosen, target.operation.cluster)
         {
