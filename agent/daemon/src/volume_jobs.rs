@@ -11,6 +11,7 @@
 //! which cleans up. Neither a closed terminal nor an agent restart affects a job.
 
 mod events;
+pub(crate) mod failed_backups;
 pub mod host;
 pub(crate) mod memory;
 pub mod plan;
@@ -106,6 +107,9 @@ pub struct JobRecord {
     /// Whether a test copy may have left a snapshot in the hypervisor of its original.
     #[prost(bool, tag = "9")]
     pub has_viewed_original: bool,
+    /// Whether the record is that of a failed backup, which was put back after a reboot.
+    #[prost(bool, tag = "10")]
+    pub is_restored: bool,
 }
 
 impl JobRecord {

@@ -32,6 +32,15 @@ impl Instance {
     }
 }
 
+impl Event {
+    /// Returns whether this is the audit entry with which an agent records that a volume job failed or was interrupted.
+    pub fn is_failed_job(&self) -> bool {
+        let is_by_own_agent = self.person.strip_prefix("blixard@") == Some(self.node.as_str());
+        let summary = self.reason.split(": ").nth(1).unwrap_or_default();
+        is_by_own_agent && (summary.ends_with(" failed") || summary.ends_with(" interrupted"))
+    }
+}
+
 impl OperationPlan {
     /// Returns whether the plan leaves this instance down.
     pub fn leaves_down(&self, instance: &str) -> bool {

@@ -175,13 +175,19 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
         (_, order) => format!("by {order}"),
     };
 
-    let colour = match &**kind {
+    // JSON keeps the released names of these kinds.
+    let kind = match kind.as_str() {
+        "head" => "applied",
+        _ if event.is_failed_job() => "failed",
+        kind => kind,
+    };
+    let colour = match kind {
         "started" | "back" | "armed" | "joined" | "rejoined" | "uncordoned" | "in-sync" => Colour::Good,
-        "lost" | "ended" | "silent" | "fenced" | "dead" | "frozen" | "out-of-sync" | "move-failed" => Colour::Bad,
+        "lost" | "ended" | "silent" | "fenced" | "dead" | "frozen" | "out-of-sync" | "move-failed" | "failed" => {
+            Colour::Bad
+        }
         _ => Colour::Waiting,
     };
-    // JSON keeps the released name of this kind.
-    let kind = if kind == "head" { "applied" } else { kind.as_str() };
     let prefix = format!("{}  {}  ", format_time(*at), paint(&format!("{kind:<10}"), colour, coloured));
     hang(&prefix, &escape(&description), width::stdout()) + "\n"
 }

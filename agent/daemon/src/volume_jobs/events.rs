@@ -97,7 +97,8 @@ async fn update_list(
     let file = path.clone();
     let stored: Events = spawn_blocking(move || run_dir::read(&file).ok().flatten().unwrap_or_default()).await.ok()?;
     let mut inherited = inherited.unwrap_or_else(|| {
-        stored.clone().into_iter().filter(|(id, _)| id.parse().is_ok_and(|id| jobs.read(&id).is_none())).collect()
+        let is_of_earlier_boot = |id| jobs.read(&id).is_none_or(|record| record.is_restored);
+        stored.clone().into_iter().filter(|(id, _)| id.parse().is_ok_and(is_of_earlier_boot)).collect()
     });
     while let Some(event) = inherited.first_entry()
         && audit::try_record(&handle, event.get().action()).await.is_ok()
@@ -116,6 +117,8 @@ async fn update_list(
 
 impl Event {
     /// Returns the event of a job's end. For an unfinished job, that is the event to record after a reboot.
+    ///
+    /// `proto::Event::is_failed_job` reads this text, also in the stored events of earlier releases.
     fn of(job: &VolumeJob) -> Self {
         let text = if job.is_finished() {
             let warnings = job.warnings.iter().map(|warning| format!("; warning: {warning}"));
@@ -137,6 +140,34 @@ impl Event {
             instance: self.instance.parse().ok(),
             node: self.host.parse().ok(),
             vm: None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_proto::api::{self as proto, VolumeJobSpec};
+    use blixard_proto::state::{JobState, VolumeOperation};
+
+    use super::*;
+
+    #[test]
+    fn only_the_event_of_a_failed_or_interrupted_job_reads_as_a_failure() {
+        for (state, expected) in [
+            (JobState::Failed, true),
+            (JobState::Running, true),
+            (JobState::Succeeded, false),
+            (JobState::Cancelled, false),
+        ] {
+            let spec = VolumeJobSpec::new(VolumeOperation::Backup, &"db-0");
+            let job = JobRecord::new("alpha", &JobId::random(), spec, state).job;
+            let job = VolumeJob { message: "a retry failed: twice".to_owned(), ..job };
+            let AuditAction { user, description, .. } = Event::of(&job).action();
+            let reason = format!("{user}: {description}");
+            let event = proto::Event { person: user, node: job.host, reason, ..<_>::default() };
+
+            assert_eq!(event.is_failed_job(), expected, "{state}");
+            assert!(!proto::Event { person: "root@alpha".to_owned(), ..event }.is_failed_job());
         }
     }
 }
