@@ -2,16 +2,18 @@
 
 import { render } from "preact";
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
+import { hasTurns, performInTurn } from "./action-requests.js";
 import { AgentError, explain, post, request } from "./agent.js";
-import { cluster, notify } from "./cluster.js";
+import { cluster } from "./cluster.js";
 import { badge, html, lines, linked } from "./components.js";
 import { condition } from "./health.js";
 
 /** Maximum number of steps that a plan lists. */
 const MAX_PLAN_STEPS = 50;
-const UNKNOWN_OUTCOME = "The agent is unreachable. Check the events before you try again.";
+const RESULT_TONES = { waiting: "busy", accepted: "good", done: "good", failed: "bad", skipped: "idle" };
 
 /** @typedef {{name: string, action: Action, subjects: Subject[]}} DialogProps */
+/** @typedef {import("./action-requests.js").Result} Result */
 /** @typedef {{plan?: OperationPlan, error?: string}} Planned */
 /** @typedef {Verdict & {isStandby?: boolean}} Target */
 
@@ -45,34 +47,32 @@ function ActionDialog({ name, action, subjects, onClose }) {
   const [typed, setTyped] = useState("");
   const lacksName = action.requiresName && typed.trim() !== subjects[0].label;
 
-  // For each subject that was sent, its error, or an empty string if the cluster has accepted the action.
-  const [results, setResults] = useState(/** @type {string[]} */ ([]));
+  const [results, setResults] = useState(/** @type {Result[]} */ ([]));
   const [isSending, setSending] = useState(false);
   const isSingle = subjects.length === 1;
-  const isFinished = !isSingle && results.length === subjects.length;
+  const isFinished = !isSingle && !isSending && results.length === subjects.length;
+  // Closing the dialog stops before the next request.
+  const closed = useRef(new AbortController()).current;
+  useEffect(() => () => closed.abort(), []);
   /** @param {Event} event */
   const submit = async (event) => {
     event.preventDefault();
     setSending(true);
-    setResults([]);
-    const errors = [];
-    for (const [place, body] of requests.entries()) {
-      // Closing the dialog stops before the next subject.
-      if (!dialog.current?.open) return;
-      errors.push(await send({ ...body, down_vms: plans[place]?.plan?.down_vms }));
-      setResults([...errors]);
-    }
+    const bodies = requests.map((body, place) => ({ ...body, down_vms: plans[place]?.plan?.down_vms }));
+    const outcomes = await performInTurn(bodies, closed.signal, setResults);
     setSending(false);
-    if (isSingle && !errors[0]) close();
+    if (isSingle && outcomes[0]?.state !== "failed") close();
   };
 
   const items = subjects.map(({ label }, place) => {
     const result = results[place];
     const { plan, error } = plans[place] ?? {};
-    if (isSingle) return [plan && planLines(plan), problem(result || error)];
-    if (result === undefined) return [html`<b>${label}</b>`, plan && planLines(plan), problem(error)];
-    return html`<b>${label}</b> ${result ? badge("bad", "failed") : badge("good", "accepted")} ${problem(result)}`;
+    if (isSingle) return [plan && planLines(plan), result ? resultText(result) : problem(error)];
+    if (!result) return [html`<b>${label}</b>`, plan && planLines(plan), problem(error)];
+    return html`<b>${label}</b> ${badge(RESULT_TONES[result.state], result.state)} ${resultText(result)}`;
   });
+  // "Cancel" would be ambiguous beside "Cancel job".
+  const dismissal = isFinished || isSending || name.startsWith("cancel-") ? "Close" : "Cancel";
   const target = isSingle ? subjects[0].label : `${subjects.length} VMs`;
   const heading = action.heading?.(target) ?? `${action.title} ${target}`;
   const isBlocked = !hasTarget || isPlanning || isRefused || lacksName || isSending;
@@ -80,13 +80,14 @@ function ActionDialog({ name, action, subjects, onClose }) {
     <form onSubmit=${submit}>
       <h2>${heading}?</h2>
       <p>${action.effect}</p>
+      ${hasTurns(requests) && !isFinished && html`<p>Replicas of a VM go one after the other, for as long as this dialog stays open.</p>`}
       ${action.risk && html`<p class="bad words">${action.risk}</p>`}
       ${name === "move" && html`<${TargetPicker} subjects=${subjects} value=${to} onChange=${setTo} disabled=${isSending || isFinished} />`}
       <div class="stack" role="status">${isSingle ? items : lines(items)}${isPlanning && "Computing the plan…"}</div>
       ${action.requiresName && html`<${NameField} name=${subjects[0].label} onInput=${setTyped} />`}
       <div class="row">
         ${isRefused && html`<button type="button" onClick=${() => setAttempt(attempt + 1)}>Plan again</button>`}
-        <button type="button" class="last" autofocus=${action.requiresName} onClick=${close}>${isFinished || isSending ? "Close" : "Cancel"}</button>
+        <button type="button" class="last" autofocus=${action.requiresName} onClick=${close}>${dismissal}</button>
         ${!isFinished && html`<button class="first" disabled=${isBlocked}>${action.title}</button>`}
       </div>
     </form>
@@ -103,16 +104,9 @@ const NameField = ({ name, onInput }) => html`<label class="stack">
 /** @param {string | undefined} text */
 const problem = (text) => text && html`<p class="bad words" role="alert">${linked(text)}</p>`;
 
-/** Sends an action, and returns its error or an empty string. @param {object} body */
-async function send(body) {
-  const error = await post("actions", body).then(
-    () => "",
-    (error) => (error instanceof AgentError ? error.message || `HTTP status ${error.status}` : UNKNOWN_OUTCOME),
-  );
-  cluster.actionCount += 1;
-  notify();
-  return error;
-}
+/** @param {Result} result */
+const resultText = ({ state, text }) =>
+  state === "failed" ? problem(text) : text && html`<p class="faint">${linked(text)}</p>`;
 
 /**
  * Returns the plans that have arrived for these requests, in their order.

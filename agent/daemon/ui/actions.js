@@ -59,6 +59,18 @@ const ACTIONS = {
       "Once the target host has its runner and any volumes, each instance will migrate live if it can, or else restart there.",
     plan: "optional",
   },
+  "cancel-move": {
+    title: "Cancel move",
+    heading: (instance) => `Cancel the move of ${instance}`,
+    call: "CancelMove",
+    effect: "The copy will be discarded, and the instance will stay on its host.",
+  },
+  pause: {
+    title: "Pause",
+    call: "SetInstancePaused",
+    effect: "The guest will keep its memory, but will not run until it is resumed or restarted.",
+  },
+  resume: { title: "Resume", call: "SetInstancePaused", effect: "The guest will continue where it was paused." },
   start: { title: "Start", call: "SetVmRunning", effect: "All instances of each VM will start." },
   stop: { title: "Stop", call: "SetVmRunning", effect: "All instances of each VM will shut down.", plan: "optional" },
   "force-off": {
@@ -102,7 +114,7 @@ const ACTIONS = {
     title: "Restore",
     call: "StartVolumeJob",
     changesVolumes: true,
-    effect: "The instance will restart with the volumes of this restore point.",
+    effect: "The instance will get the volumes of this restore point. If it is running, it will restart.",
     plan: "required",
   },
   "delete-snapshot": {
@@ -136,13 +148,17 @@ export function actionButton(name, subjects, label = ACTIONS[name].title) {
   return isAllowed(name) && html`<button key=${label} disabled=${!subjects.length} onClick=${open}>${label}</button>`;
 }
 
-/** Renders the buttons that a VM's unfinished update allows. @param {{vm: string, state: string} | undefined} rollout */
-export function rolloutButtons(rollout) {
-  if (!rollout) return null;
-  const subjects = [vmSubject(rollout.vm)];
+/** @param {string} vm */
+export const rolloutOf = (vm) => cluster.status?.rollouts.find((rollout) => rollout.vm === vm);
+
+/** Renders the buttons that update a VM or roll it back. @param {Instance | undefined} replica any of its replicas */
+export function rolloutButtons(replica) {
+  if (!replica) return null;
+  const subjects = [vmSubject(replica.vm)];
+  const state = rolloutOf(replica.vm)?.state ?? "";
   return [
-    ["waiting", "on-restart"].includes(rollout.state) && actionButton("update", subjects),
-    ["halted", "returned"].includes(rollout.state) && actionButton("update", subjects, "Retry update"),
-    ["going", "halted"].includes(rollout.state) && actionButton("roll-back", subjects),
+    ["waiting", "on-restart"].includes(state) && actionButton("update", subjects),
+    ["halted", "returned"].includes(state) && actionButton("update", subjects, "Retry update"),
+    replica.can_roll_back && actionButton("roll-back", subjects),
   ];
 }

@@ -9,7 +9,8 @@ const terminal = new Terminal({
 });
 const fit = new FitAddon.FitAddon();
 
-// The agent replays earlier output without marking its end, so all output before the first input counts as replayed.
+// The agent replays earlier output without marking its end, so all output of a connection before its first input counts
+// as replayed.
 let hasInput = false;
 let unparsedReplays = 0;
 
@@ -39,7 +40,11 @@ terminal.attachCustomKeyEventHandler(({ key, shiftKey, ctrlKey }) => {
   return !isClipboard && !(shiftKey && key === "Tab");
 });
 for (const type of ["keydown", "paste", "input"]) addEventListener(type, () => (hasInput = true), { capture: true });
-addEventListener("message", ({ source, data }) => source === parent && write(data));
+addEventListener("message", ({ source, data }) => {
+  if (source !== parent) return;
+  if (data === "connected") hasInput = false;
+  else write(data);
+});
 addEventListener("resize", resize);
 
 terminal.loadAddon(fit);

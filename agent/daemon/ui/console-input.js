@@ -1,11 +1,41 @@
-// Sends input to a serial or graphical console: in order, and either promptly or not at all.
+// What the serial and the graphical console share: input that arrives in order, and either promptly or not at all, and a
+// connection that follows the guest.
 
-import { AgentError, request } from "./agent.js";
-import { connection } from "./cluster.js";
+import { AgentError, openStream, request } from "./agent.js";
+import { cluster, connection } from "./cluster.js";
+import { hasGuest } from "./health.js";
 
 const MAX_REQUEST_BYTES = 16384;
 const TIMEOUT_MS = 10_000;
+const RECONNECT_INTERVAL_MS = 500;
 const LATE = `input that did not arrive within ${TIMEOUT_MS / 1000} s was dropped`;
+
+/**
+ * Runs `attach` for each connection to a console, until the VM stops. A connection ends when the guest migrates or
+ * restarts, or when its agent does. An error of `attach` or of the first connection is final.
+ * @param {string} instance @param {"console" | "display"} kind @param {AbortSignal} signal
+ * @param {(output: Response) => Promise<unknown>} attach @param {(remark: string) => void} setRemark
+ * @returns {Promise<string>} why the console has closed
+ */
+export async function followGuest(instance, kind, signal, attach, setRemark) {
+  for (let isFirst = true; !signal.aborted; isFirst = false) {
+    const shown = cluster.instances.get(instance);
+    if (!shown || ["stopped", "failed"].includes(shown.state)) break;
+
+    if (isFirst || hasGuest(shown)) {
+      const attempt = new AbortController();
+      const opening = openStream(`instances/${instance}/${kind}`, AbortSignal.any([signal, attempt.signal]));
+      const output = await opening.catch((error) => {
+        if (isFirst || (error instanceof AgentError && [401, 403].includes(error.status))) throw error;
+      });
+      if (output) await attach(output).finally(() => attempt.abort());
+    }
+    if (signal.aborted) break;
+    setRemark("Reconnecting…");
+    await new Promise((resume) => setTimeout(resume, RECONNECT_INTERVAL_MS));
+  }
+  return "The console closed because the VM stopped.";
+}
 
 /**
  * Returns functions that send and end the input, and a promise that rejects at the first failure. Nothing is sent after a failure,

@@ -1,10 +1,11 @@
 // The serial console of an instance. It opens only on request, because opening it records an audit event.
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import { chunks, explain, openStream } from "./agent.js";
+import { chunks, explain } from "./agent.js";
 import { html, Panel } from "./components.js";
 import { cluster } from "./cluster.js";
-import { consoleInput } from "./console-input.js";
+import { consoleInput, followGuest } from "./console-input.js";
+import { hasGuest } from "./health.js";
 
 /** @param {{instance: string}} props */
 export function Console({ instance }) {
@@ -19,11 +20,22 @@ export function Console({ instance }) {
     const terminal = frame.current?.contentWindow;
     if (!isOpen || !terminal) return;
     const end = new AbortController();
+    /** @param {string} outcome */
+    const close = (outcome) => {
+      if (end.signal.aborted) return;
+      end.abort();
+      setRemark(outcome);
+      setOpen(false);
+    };
+    /** @param {unknown} error */
+    const fail = (error) =>
+      close(`The console is closed: ${explain(error)}. Input that has not reached the guest is dropped.`);
     /** @type {((keys: string) => void) | undefined} */
     let send;
-    const attach = async () => {
-      const response = await openStream(`instances/${instance}/console`, end.signal);
+    /** @param {Response} response */
+    const attach = async (response) => {
       const input = consoleInput(response);
+      input.failure.catch(fail);
       send = (keys) => {
         // The guest would read the input whenever it resumes.
         const state = cluster.instances.get(instance)?.state;
@@ -31,17 +43,12 @@ export function Console({ instance }) {
         else input.send(new TextEncoder().encode(keys));
       };
       setRemark("Keyboard input is sent to the guest. Press Shift-Tab to leave.");
-      await Promise.race([show(response, terminal), input.failure]);
-      return "The console closed because the VM stopped.";
+      // A broken connection is opened again, like one that has ended.
+      await show(response, terminal).catch(() => {});
+      // Input with a gap could form a different command.
+      send = () => input.fail("it was reconnecting");
     };
-    const run = async () => {
-      const outcome = await attach().catch(
-        (error) => `The console is closed: ${explain(error)}. Input that has not reached the guest is dropped.`,
-      );
-      if (end.signal.aborted) return;
-      setRemark(outcome);
-      setOpen(false);
-    };
+    const run = () => followGuest(instance, "console", end.signal, attach, setRemark).then(close, fail);
     let isReady = false;
     /** @param {MessageEvent<ConsoleMessage>} event */
     const receive = ({ source, data }) => {
@@ -62,10 +69,12 @@ export function Console({ instance }) {
     if (!isOpen) setSession(session + 1);
     setOpen(!isOpen);
   };
+  const canOpen = hasGuest(cluster.instances.get(instance));
+  if (!canOpen && session === 0) return null;
   const stty = size && `stty cols ${size.columns} rows ${size.rows}`;
   return html`<${Panel} title="Console">
     <div class="row">
-      <button onClick=${toggle}>${isOpen ? "Close console" : "Open console"}</button>
+      <button disabled=${!isOpen && !canOpen} onClick=${toggle}>${isOpen ? "Close console" : "Open console"}</button>
       <span class="faint" role="status">${remark}</span>
     </div>
     ${
@@ -80,5 +89,6 @@ export function Console({ instance }) {
 /** Passes a console's output to the terminal until it ends. @param {Response} response @param {Window} terminal */
 async function show(response, terminal) {
   // A sandboxed frame has no origin that could be named.
+  terminal.postMessage("connected", "*");
   for await (const output of chunks(response.body)) terminal.postMessage(output, "*");
 }

@@ -1,9 +1,11 @@
 // The graphical console of an instance. It opens only on request, because opening it records an audit event.
 
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import { chunks, explain, openStream } from "./agent.js";
+import { chunks, explain } from "./agent.js";
+import { cluster } from "./cluster.js";
 import { html, Panel } from "./components.js";
-import { consoleInput } from "./console-input.js";
+import { consoleInput, followGuest } from "./console-input.js";
+import { hasGuest } from "./health.js";
 
 /** @param {{instance: string}} props */
 export function Display({ instance }) {
@@ -16,9 +18,9 @@ export function Display({ instance }) {
     const target = screen.current;
     if (!isOpen || !target) return;
     const end = new AbortController();
-    const attach = async () => {
+    /** @param {Response} response */
+    const attach = async (response) => {
       const { default: RFB } = await import("@novnc/novnc");
-      const response = await openStream(`instances/${instance}/display`, end.signal);
       const input = consoleInput(response);
       const channel = new Channel(input.send);
       const rfb = new RFB(target, channel);
@@ -28,14 +30,20 @@ export function Display({ instance }) {
       viewer.current = rfb;
       try {
         const closed = new Promise((resolve) => rfb.addEventListener("disconnect", resolve));
-        await Promise.race([channel.receive(response), closed, input.failure]);
+        // The viewer sends requests on its own, so one of them may be the first to find that the connection has ended.
+        const failure = input.failure.catch((error) => {
+          if (error.status !== 404) throw error;
+        });
+        // A broken connection is opened again, like one that has ended.
+        await Promise.race([channel.receive(response).catch(() => {}), closed, failure]);
       } finally {
         channel.close();
       }
-      return "The console closed. Open it again if the VM has restarted or moved.";
     };
     const run = async () => {
-      const outcome = await attach().catch((error) => `The console is closed: ${explain(error)}`);
+      const outcome = await followGuest(instance, "display", end.signal, attach, setRemark).catch(
+        (error) => `The console is closed: ${explain(error)}`,
+      );
       if (end.signal.aborted) return;
       setRemark(outcome);
       setOpen(false);
@@ -49,6 +57,7 @@ export function Display({ instance }) {
     setRemark(isOpen ? "" : "Connecting…");
     setOpen(!isOpen);
   };
+  if (!isOpen && !hasGuest(cluster.instances.get(instance))) return null;
   return html`<${Panel} title="Graphical console">
     <div class="row">
       <button onClick=${toggle}>${isOpen ? "Close display" : "Open display"}</button>

@@ -30,6 +30,10 @@ export const percent = (part) => `${decimal(100 * part)} %`;
  */
 export const measured = (value, format) => (typeof value === "number" ? format(value) : "–");
 
+/** Joins the words of a command, quoted as a shell would need them. @param {string[]} words */
+export const shellCommand = (words) =>
+  words.map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(" ");
+
 /** @param {number} ms */
 export function duration(ms) {
   const seconds = Math.max(0, Math.floor(ms / 1000));

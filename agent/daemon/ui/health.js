@@ -19,9 +19,15 @@ export const toneOf = (word) => TONES[word] ?? "idle";
 /** @param {Instance} instance */
 export const hasCrashed = (instance) => instance.state === "starting" && instance.restarts > instance.earlier_restarts;
 
-/** A guest in a crash loop is running for some of the time. @param {Instance} instance */
+/** The states through which a guest in a crash loop passes. */
+const UP = ["starting", "unready", "running"];
+
+/** Returns the state that all views show, count and filter by. @param {Instance} instance */
 export const stateOf = (instance) =>
-  instance.is_in_crash_loop && instance.state === "running" ? "crash loop" : instance.state;
+  instance.is_in_crash_loop && UP.includes(instance.state) ? "crash loop" : instance.state;
+
+/** Returns whether an instance has a hypervisor that its host can reach. @param {Instance | undefined} instance */
+export const hasGuest = (instance) => [...UP, "paused", "suspended", "stopping"].includes(instance?.state ?? "");
 
 /** @param {Instance} instance */
 export const instanceTone = (instance) =>

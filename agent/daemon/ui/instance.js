@@ -1,6 +1,7 @@
-// The instance view: its state and the reason for it, its log, usage, restore points, consoles and history.
+// The instance view: its state and the reason for it, its problems, its log, usage, restore points, consoles and history.
 
-import { actionButton, instanceSubject, rolloutButtons, vmSubject } from "./actions.js";
+import { useLayoutEffect } from "preact/hooks";
+import { actionButton, instanceSubject, rolloutButtons, rolloutOf, vmSubject } from "./actions.js";
 import { addressesOf, cluster, mayCall, networksOf } from "./cluster.js";
 import {
   badge,
@@ -21,8 +22,9 @@ import {
 import { Console } from "./console.js";
 import { bytes, count, duration, MIB, size } from "./format.js";
 import { hasCrashed, instanceTone, stateOf } from "./health.js";
+import { InstanceTable } from "./instances.js";
 import { Log } from "./log.js";
-import { problemsOf, services } from "./overview.js";
+import { isError, isUnfinished, problemPanel, problemsAbout, rolloutProgress, services } from "./overview.js";
 import { recovery } from "./recovery.js";
 import { useDetails } from "./resource.js";
 
@@ -32,7 +34,7 @@ const MAX_NAMED = 8;
 /** @type {Record<string, string>} */
 const HEALTH = {
   running: "running, no failing checks",
-  "crash loop": "running now, but its guest keeps exiting",
+  "crash loop": "its guest keeps exiting",
   starting: "not ready yet",
   unready: "running, but its readiness check fails",
   suspended: "suspended, because the host has no lease",
@@ -43,8 +45,36 @@ const loadDisplay = async () => (await import("./display.js")).Display;
 const loadGraphs = async () => (await import("./graphs.js")).Graphs;
 const loadRestorePoints = async () => (await import("./restore-points.js")).RestorePoints;
 
-/** @param {ViewProps} props */
+/** Shows an instance, or the replicas of a VM. An instance wins if both have this name. @param {ViewProps} props */
 export function InstanceView({ name }) {
+  const replicas = cluster.instances.has(name) ? [] : [...cluster.instances.values()].filter(({ vm }) => vm === name);
+  const only = replicas.length === 1 ? replicas[0].name : "";
+  useLayoutEffect(() => void (only && location.replace(`#/vms/${only}`)), [only]);
+  if (!replicas.length) return html`<${OneInstance} name=${name} />`;
+  return html`
+    <div class="row"><h1>${name}</h1><div class="row last">${rolloutButtons(replicas[0])}</div></div>
+    ${problemPanel(problemsOfAll(replicas))}
+    ${update(name)}
+    <${InstanceTable} instances=${replicas} />
+    ${services((vm) => vm === name)}`;
+}
+
+/** Returns the problems of some replicas and of their VM. @param {Instance[]} replicas */
+const problemsOfAll = (replicas) => [
+  ...problemsAbout("vm", replicas[0].vm),
+  ...replicas.flatMap(({ name }) => problemsAbout("instance", name)),
+];
+
+/** Renders the unfinished update of a VM. @param {string} vm */
+function update(vm) {
+  const rollout = rolloutOf(vm);
+  if (!rollout || !isUnfinished(rollout)) return null;
+  const tone = rollout.state === "halted" ? "bad" : "busy";
+  return html`<${Panel} title="Update" tone=${tone}><div>${rolloutProgress(rollout)}</div><//>`;
+}
+
+/** @param {{name: string}} props */
+function OneInstance({ name }) {
   const shown = cluster.instances.get(name);
   const { data, error } = useDetails("instances", name);
   const details = /** @type {InstanceDetails | null} */ (data);
@@ -54,7 +84,9 @@ export function InstanceView({ name }) {
   const hasVolumes = shown && (shown.disk_mib > 0 || Boolean(shown.volumes_host));
   return html`
     <div class="row"><h1>${name}</h1>${shown && summary(shown)}</div>
-    ${shown ? (reason(shown, details) ?? problemsOf("instance", name)) : html`<p>Instance not found.</p>`}
+    ${shown ? reason(shown, details) : html`<p>Instance not found.</p>`}
+    ${shown && problemPanel(problemsOfAll([shown]))}
+    ${shown && update(shown.vm)}
     ${shown && recovery(cluster.hosts.get(shown.node))}
     <div class="columns">
       <div class="stack">
@@ -82,13 +114,17 @@ export function InstanceView({ name }) {
 /** Renders the state and host of an instance, and the buttons for it and its VM. @param {Instance} shown */
 function summary(shown) {
   const { name, vm, node, state, volumes_host } = shown;
+  const subjects = [instanceSubject(name)];
+  const isMoving = Boolean(shown.migration) || shown.standby?.purpose === "move";
   return html`
     ${badge(instanceTone(shown), stateOf(shown))}
-    ${node && html`<span>on ${hostLink(node)}, for ${since(shown.since)}</span>`}
+    ${node && html`<span>on ${hostLink(node)}${shown.since > 0 && `, for ${since(shown.since)}`}</span>`}
     <div class="row last">
-      ${node && actionButton("restart", [instanceSubject(name)])}
-      ${(node || volumes_host) && actionButton("move", [instanceSubject(name)])}
-      ${rolloutButtons(cluster.status?.rollouts.find((rollout) => rollout.vm === vm))}
+      ${state === "paused" && actionButton("resume", subjects)}
+      ${["running", "unready"].includes(state) && actionButton("pause", subjects)}
+      ${node && actionButton("restart", subjects)}
+      ${(node || volumes_host) && actionButton(isMoving ? "cancel-move" : "move", subjects)}
+      ${rolloutButtons(shown)}
       ${["stopped", "failed"].includes(state) && actionButton("start", [vmSubject(vm)])}
       ${(node || state !== "stopped") && actionButton("stop", [vmSubject(vm)])}
       ${node && state !== "unknown" && actionButton("force-off", [vmSubject(vm)])}
@@ -98,7 +134,9 @@ function summary(shown) {
 /** @param {Instance} shown @param {InstanceDetails | null} details */
 function reason(shown, details) {
   if (!shown.reason) return null;
-  const text = (shown.state === "pending" && obstacles(details)) || html`<p>${linked(shown.reason)}</p>`;
+  // No host is eligible for volumes that are on a dead one, and only the reason has the next step.
+  const isStranded = cluster.hosts.get(shown.volumes_host)?.lease === "dead";
+  const text = (shown.state === "pending" && !isStranded && obstacles(details)) || html`<p>${linked(shown.reason)}</p>`;
   return html`<${Panel} title="Reason" tone=${instanceTone(shown)}>${text}<//>`;
 }
 
@@ -127,8 +165,10 @@ function about(shown, details) {
     shown.disk_bandwidth_mib && `${shown.disk_bandwidth_mib} MiB/s`,
     shown.disk_iops && `${shown.disk_iops} IOPS`,
   ];
+  // Only a leader fails anything over.
+  const hasQuorum = cluster.status?.cluster.quorum;
   const all = facts({
-    Health: hasCrashed(shown) ? "exited, restarting" : HEALTH[stateOf(shown)],
+    Health: health(shown),
     Restarts: shown.restarts,
     Addresses: addressesOf(shown).join(", "),
     Networks: networksOf(shown),
@@ -138,8 +178,8 @@ function about(shown, details) {
     "Disk limits": limits.filter(Boolean).join(", "),
     Standby: shown.standby && standbyCopy(shown.standby),
     "Previous standby": shown.previous_standby && standbyCopy(shown.previous_standby),
-    Failover: details?.explained && failover(details.explained.failover),
-    "Floating addresses": details?.explained?.floating?.join("; "),
+    Failover: hasQuorum ? details?.explained && failover(details.explained.failover) : "none without a quorum",
+    "Floating addresses": hasQuorum && details?.explained?.floating?.join("; "),
     "Placement rules": details?.explained?.rules,
     Migration: shown.migration ? liveMigration(shown.migration) : details?.explained?.migration,
     "Last migration": shown.last_migration && lastMigration(shown.last_migration),
@@ -149,6 +189,16 @@ function about(shown, details) {
     Runner: details?.explained?.instance.runner,
   });
   return html`<${Panel} title="Details">${all}<//>`;
+}
+
+/** @param {Instance} shown */
+function health(shown) {
+  if (hasCrashed(shown)) return "exited, restarting";
+  const state = stateOf(shown);
+  if (state !== "running") return HEALTH[state];
+  const problems = problemsOfAll([shown]);
+  if (!problems.length) return HEALTH.running;
+  return `running, with ${count(problems.length, problems.some(isError) ? "problem" : "notice")}`;
 }
 
 /**

@@ -11,7 +11,7 @@ import { Table, usageColumns } from "./table.js";
 /** @param {ViewProps} props */
 export function Instances({ matches }) {
   const shown = [...cluster.instances.values()].filter((row) =>
-    matches(row.name, row.state, row.node, ...addressesOf(row)),
+    matches(row.name, row.state, stateOf(row), row.node, ...addressesOf(row)),
   );
   return html`<h1>VMs</h1><${InstanceTable} instances=${shown} />`;
 }
@@ -44,7 +44,8 @@ export function InstanceTable({ instances }) {
   // An action never applies to a row that the filter hides.
   const selected = instances.filter(({ name }) => keys.has(name));
   const vms = [...new Set(selected.map(({ vm }) => vm))].map(vmSubject);
-  const subjects = selected.map(({ name }) => instanceSubject(name));
+  // Replicas that are down go first, because the disruption budget protects the others until then.
+  const subjects = unhealthyFirst(selected).map(({ name }) => instanceSubject(name));
   const toolbar = html`<div class="row" role="group" aria-label="Actions on the selected VMs">
     ${actionButton("start", vms)}${actionButton("stop", vms)}
     ${actionButton("restart", subjects)}${actionButton("move", subjects)}

@@ -13,6 +13,7 @@ import {
   isUnhealthy,
   networkRate,
   physicalCpus,
+  stateOf,
 } from "./health.js";
 
 /** Above this number, hosts are shown as tiles, and only a few that need attention also get a card. */
@@ -50,7 +51,7 @@ const card = (host, instances) => html`
     <div class="row">
       <h3>${hostLink(host.name)}</h3>
       ${hostBadge(host)}
-      <span class="faint last">${host.alive ? host.role : `for ${since(host.since)}`}</span>
+      <span class="faint last">${host.alive ? host.role : host.since > 0 && `for ${since(host.since)}`}</span>
     </div>
     ${meters(host)}
     ${instances.length ? chips(instances) : html`<p class="faint">No VMs</p>`}
@@ -100,7 +101,7 @@ export function chips(instances) {
   /** @param {Instance} instance */
   const chip = (instance) => html`
     <a key=${instance.name} class="badge ${instanceTone(instance)}" href="#/vms/${instance.name}" title=${instance.reason}>
-      ${instance.state === "running" ? instance.name : `${instance.name} · ${instance.state}`}
+      ${stateOf(instance) === "running" ? instance.name : `${instance.name} · ${stateOf(instance)}`}
     </a>`;
   const more = instances.length - MAX_CHIPS;
   return html`<div class="chips">

@@ -32,7 +32,6 @@ const ROLLOUTS = {
   going: "is being updated",
   halted: "has a halted update",
   returning: "is being rolled back",
-  returned: "was rolled back",
 };
 
 const loadBusiest = async () => (await import("./busiest.js")).Busiest;
@@ -45,13 +44,13 @@ export function Overview({ matches }) {
   const instances = [...cluster.instances.values()];
   const placed = Map.groupBy(unhealthyFirst(instances), (instance) => instance.node);
   /** @param {Instance} instance */
-  const isWanted = (instance) => matches(instance.name, instance.state);
+  const isWanted = (instance) => matches(instance.name, instance.state, stateOf(instance));
   const shown = hosts.filter(
     (host) => matches(host.name, condition(host).word) || placed.get(host.name)?.some(isWanted),
   );
   const unplaced = placed.get("")?.filter(isWanted) ?? [];
   const summary = [
-    `${instances.filter((instance) => instance.state === "running").length} of ${count(instances.length, "VM")} running`,
+    `${instances.filter((instance) => stateOf(instance) === "running").length} of ${count(instances.length, "VM")} running`,
     `${hosts.filter((host) => host.alive).length} of ${count(hosts.length, "host")} reachable`,
     status.cluster.quorum ? `leader: ${status.cluster.leader}` : "no leader",
   ];
@@ -65,7 +64,7 @@ export function Overview({ matches }) {
         ${unplaced.length > 0 && html`<${Panel} title="Not placed">${chips(unplaced)}<//>`}
         ${services((vm) => matches(vm))}
         ${Object.keys(cluster.usage.instances).length > 0 && html`<${Lazy} load=${loadBusiest} />`}
-        ${instances.length > 0 && status.losses && survival(status.losses)}
+        ${instances.length > 0 && status.cluster.quorum && status.losses && survival(status.losses)}
       </div>
       <${Panel} title="Events">${eventList(events.slice(-EVENTS))}<//>
     </div>`;
@@ -91,10 +90,16 @@ export function Problems({ matches }) {
     ${work.length > 0 && html`<${Panel} title="In progress" tone="busy">${lines(work)}<//>`}`;
 }
 
-/** Renders the problems of one host or instance, if it has any. @param {string} kind @param {string} name */
-export function problemsOf(kind, name) {
-  const own = cluster.status?.problem_details.filter(({ subject }) => subject?.kind === kind && subject.name === name);
-  if (!own?.length) return null;
+/** Returns the problems of a host, a VM or an instance. @param {string} kind @param {string} name */
+export const problemsAbout = (kind, name) =>
+  cluster.status?.problem_details.filter(({ subject }) => subject?.kind === kind && subject.name === name) ?? [];
+
+/** @param {string} kind @param {string} name */
+export const problemsOf = (kind, name) => problemPanel(problemsAbout(kind, name));
+
+/** Renders these problems, if there are any. @param {Problem[]} own */
+export function problemPanel(own) {
+  if (!own.length) return null;
   const rows = own.map((cause) => problemRow({ cause, effects: [] }));
   return html`<${Panel} title="Problems" tone=${own.some(isError) ? "bad" : ""}>${lines(rows)}<//>`;
 }
@@ -134,7 +139,7 @@ const survival = (losses) => html`<${Panel} title="Fault tolerance">
 <//>`;
 
 /** @param {Problem} problem */
-const isError = (problem) => problem.severity !== "notice";
+export const isError = (problem) => problem.severity !== "notice";
 
 /** Counts the errors that are not shown as effects of another. @param {Status} status */
 export function causeCount(status) {
@@ -144,7 +149,13 @@ export function causeCount(status) {
 
 /** Renders a problem, up to `limit` of its effects, and then its hint. @param {ProblemGroup} group */
 function problemRow({ cause, effects }, limit = Infinity) {
-  const rows = effects.slice(0, limit).map((effect) => html`${describe(effect, "effect")}${hintOf(effect)}`);
+  // A suspension has the time at which its VMs are killed, so the limit must not hide it.
+  const { urgent = [], other = [] } = Object.groupBy(effects, ({ code }) =>
+    code === "instances-suspended" ? "urgent" : "other",
+  );
+  const rows = [...urgent, ...other]
+    .slice(0, limit)
+    .map((effect) => html`${describe(effect, "effect")}${hintOf(effect)}`);
   if (effects.length > limit) rows.push(html`<a href="#/problems">${effects.length - limit} more</a>`);
   return html`
     ${describe(cause, badge(isError(cause) ? "bad" : "busy", cause.severity))}
@@ -155,17 +166,31 @@ function problemRow({ cause, effects }, limit = Infinity) {
 /** @param {Problem} problem @param {Children} label */
 function describe({ code, subject, message }, label) {
   const name = subject?.name ?? "";
-  const link = subject?.kind === "host" ? hostLink(name) : subject?.kind === "instance" ? instanceLink(name) : name;
+  const link =
+    subject?.kind === "host"
+      ? hostLink(name)
+      : ["instance", "vm"].includes(subject?.kind ?? "")
+        ? instanceLink(name)
+        : name;
   return html`<div>${label} <code>${code}</code> ${link}</div><div>${withCommands(message)}</div>`;
 }
 
 /** @param {Problem} problem */
 const hintOf = ({ hint }) => hint && html`<div class="faint">hint: ${withCommands(hint)}</div>`;
 
+/** @param {string} reason */
+const why = (reason) => reason && html`<div class="faint">${linked(reason)}</div>`;
+
+/** A rollback that has finished stays in the status, so that its update can be retried. @param {Status["rollouts"][number]} rollout */
+export const isUnfinished = (rollout) => rollout.state !== "returned";
+
+/** Renders the state of an unfinished rollout, and the reason for it. @param {Status["rollouts"][number]} rollout */
+export const rolloutProgress = ({ vm, state, ready, replicas, reason }) => html`
+  <b>${instanceLink(vm)}</b> ${ROLLOUTS[state] ?? state}: ${ready} of ${count(replicas, "replica")} ready
+  ${bar(ready / (replicas || 1))}${why(reason)}`;
+
 /** Renders one item for each rollout, rolling reboot, drain, volume job and volume copy. @param {Status} status */
 function progress({ rollouts, reboots, volume_jobs = [] }) {
-  /** @param {string} reason */
-  const why = (reason) => reason && html`<div class="faint">${linked(reason)}</div>`;
   /** @param {Instance[]} instances */
   const states = (instances) =>
     instances.slice(0, 3).map((instance) => {
@@ -185,11 +210,10 @@ function progress({ rollouts, reboots, volume_jobs = [] }) {
       (host) => html`${hostLink(host.name)} is being drained: ${host.held} remaining
         ${states(all.filter((instance) => instance.node === host.name))}`,
     );
-  const updates = rollouts.map(
-    ({ vm, state, ready, replicas, reason }) => html`
-      <b>${vm}</b> ${ROLLOUTS[state] ?? state}: ${ready} of ${count(replicas, "replica")} ready
-      ${bar(ready / (replicas || 1))}${why(reason)}${states(unhealthy.filter((instance) => instance.vm === vm))}
-      <div class="row">${rolloutButtons({ vm, state })}</div>`,
+  const updates = rollouts.filter(isUnfinished).map(
+    (rollout) => html`
+      ${rolloutProgress(rollout)}${states(unhealthy.filter((instance) => instance.vm === rollout.vm))}
+      <div class="row">${rolloutButtons(all.find((instance) => instance.vm === rollout.vm))}</div>`,
   );
   const jobs = volume_jobs.map((job) => {
     const subject = job.spec.instance ? instanceLink(job.spec.instance) : "restic";

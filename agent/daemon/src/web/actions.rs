@@ -3,8 +3,10 @@
 use axum::{Extension, Json};
 use blixard_proto::api::plan_operation_request::Operation;
 use blixard_proto::api::{self as proto, Availability};
-use blixard_proto::state::VolumeOperation;
-use serde::Deserialize;
+use blixard_proto::client::refusal_code;
+use blixard_proto::state::{InstanceState, LeaseState, VolumeOperation};
+use blixard_sys::ErrorText;
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::volumes::{self, Point};
@@ -40,9 +42,23 @@ pub(super) enum WebAction {
     Restart {
         instance: String,
     },
+    /// Precedes a move. It is a request of its own, because it may take minutes and is safe to abandon.
+    Prefetch {
+        instance: String,
+        to: String,
+    },
     Move {
         instance: String,
         to: String,
+    },
+    CancelMove {
+        instance: String,
+    },
+    Pause {
+        instance: String,
+    },
+    Resume {
+        instance: String,
     },
     Start {
         vm: String,
@@ -73,22 +89,58 @@ pub(super) enum WebAction {
     },
 }
 
+/// The outcome of an action that has not failed.
+#[derive(Serialize, PartialEq, Debug)]
+#[serde(tag = "outcome", rename_all = "kebab-case")]
+pub(super) enum ActionReply {
+    Accepted,
+    /// A restart or a move has begun with the log entry `index`. If `generation` is set, the instance gets a higher one.
+    Begun {
+        index: u64,
+        generation: Option<u64>,
+    },
+    /// The disruption budget will allow the action soon, so the web UI repeats it.
+    Deferred {
+        reason: String,
+    },
+}
+
 /// Responds once the cluster has accepted the action. The web UI sees its effect through live updates.
 pub(super) async fn act(
     Extension(api): Extension<AuthenticatedApi>,
     Json(action): Json<WebAction>,
-) -> Result<(), WebError> {
-    Ok(match action {
+) -> Result<Json<ActionReply>, WebError> {
+    Ok(Json(perform(api, action).await.or_else(defer)?))
+}
+
+/// Turns a refusal into a delay if another replica only has yet to run for `minHealthySeconds`.
+fn defer(refusal: Status) -> Result<ActionReply, Status> {
+    if refusal_code(&refusal) == Some("replica-warming-up") {
+        return Ok(ActionReply::Deferred { reason: ErrorText::parse(refusal.message()).message });
+    }
+    Err(refusal)
+}
+
+async fn perform(api: AuthenticatedApi, action: WebAction) -> Result<ActionReply, Status> {
+    match action {
         WebAction::Cordon { host } => set(&api, host, Availability::Cordoned, None).await,
         WebAction::Drain { host, down_vms } => set(&api, host, Availability::Draining, down_vms).await,
         WebAction::Uncordon { host } => set(&api, host, Availability::Active, None).await,
         WebAction::Reboot { host, down_vms } => api.client().begin_reboots(reboot(host, down_vms)).await.map(drop),
         WebAction::CancelReboot => api.client().end_reboots(proto::EndRebootsRequest {}).await.map(drop),
         WebAction::ConfirmDead { host } => api.client().confirm_dead(confirm_dead(host)).await.map(drop),
-        WebAction::Restart { instance } => {
-            api.client().restart_instance(proto::RestartInstanceRequest { instance, ..<_>::default() }).await.map(drop)
+        WebAction::Restart { instance } => return restart(&api, instance).await,
+        WebAction::Prefetch { instance, to } => prefetch(&api, &instance, to).await,
+        WebAction::Move { instance, to } => return move_instance(&api, instance, to).await,
+        WebAction::CancelMove { instance } => {
+            api.client().cancel_move(proto::CancelMoveRequest { instance }).await.map(drop)
         }
-        WebAction::Move { instance, to } => move_instance(&api, instance, to).await,
+        WebAction::Pause { instance } => {
+            set_paused(&api, proto::SetInstancePausedRequest { instance, paused: true }).await
+        }
+        WebAction::Resume { instance } => {
+            set_paused(&api, proto::SetInstancePausedRequest { instance, paused: false }).await
+        }
         WebAction::Start { vm } => start_vm(&api.client(), &vm).await,
         WebAction::Stop { vm } => api.client().set_vm_running(stop(vm)).await.map(drop),
         WebAction::ForceOff { vm } => force_off(&api, vm).await,
@@ -101,7 +153,7 @@ pub(super) async fn act(
         WebAction::Snapshot(point) => volumes::start(&api, point.job(VolumeOperation::Snapshot)).await.map(drop),
         WebAction::Backup(point) => volumes::start(&api, point.job(VolumeOperation::Backup)).await.map(drop),
         WebAction::Verify(point) => volumes::start(&api, point.job(VolumeOperation::Verify)).await.map(drop),
-        WebAction::Restore(point) => volumes::start(&api, point.restore()).await.map(drop),
+        WebAction::Restore(point) => volumes::start(&api, restore(&api, &point).await?).await.map(drop),
         WebAction::DeleteSnapshot(point) => {
             volumes::start(&api, point.job(VolumeOperation::DeleteSnapshot)).await.map(drop)
         }
@@ -109,7 +161,8 @@ pub(super) async fn act(
             api.client().cancel_volume_job(proto::VolumeJobRef { host, id }).await.map(drop)
         }
         WebAction::CancelTask { task } => api.client().cancel_task(proto::CancelTaskRequest { task }).await.map(drop),
-    }?)
+    }?;
+    Ok(ActionReply::Accepted)
 }
 
 /// Responds with the plan of an action, as the CLI shows it.
@@ -127,7 +180,7 @@ pub(super) async fn plan(
         WebAction::Reboot { host, .. } => Operation::BeginReboots(reboot(host, None)),
         WebAction::ConfirmDead { host } => Operation::ConfirmDead(confirm_dead(host)),
         WebAction::Stop { vm } | WebAction::ForceOff { vm } => Operation::SetVmRunning(stop(vm)),
-        WebAction::Restore(point) => return Ok(Json(volumes::plan(&api, &point.restore()).await?)),
+        WebAction::Restore(point) => return Ok(Json(volumes::plan(&api, &restore(&api, &point).await?).await?)),
         _ => return Err(Status::invalid_argument("this action has no plan").into()),
     };
     let request = proto::PlanOperationRequest { operation: Some(operation) };
@@ -183,14 +236,47 @@ async fn force_off(api: &AuthenticatedApi, vm: String) -> Result<(), Status> {
     result.map_err(|error| Status::unavailable(format!("{error}\nhint: the ordinary stop is still in effect")))
 }
 
-/// Prefetches the runner on the target host before the instance is stopped, like `blixard vm move`.
-async fn move_instance(api: &AuthenticatedApi, instance: String, to: String) -> Result<(), Status> {
-    let runner = details::explain(api, &instance).await?.instance.unwrap_or_default().runner;
+async fn restart(api: &AuthenticatedApi, instance: String) -> Result<ActionReply, Status> {
+    let request = proto::RestartInstanceRequest { instance, ..<_>::default() };
+    let begun = api.client().restart_instance(request).await?.into_inner();
+    Ok(ActionReply::Begun { index: begun.index, generation: Some(begun.generation) })
+}
+
+/// Fetches the runner on the target of a move while the instance still runs, like `blixard vm move`.
+async fn prefetch(api: &AuthenticatedApi, instance: &str, to: String) -> Result<(), Status> {
+    let runner = details::explain(api, instance).await?.instance.unwrap_or_default().runner;
     // If the target is unreachable, skip the prefetch and let the move decide.
-    if let Ok(response) = api.client().bring_runner(proto::BringRunnerRequest { host: to.clone(), runner }).await {
+    if let Ok(response) = api.client().bring_runner(proto::BringRunnerRequest { host: to, runner }).await {
         response.into_inner().message().await?;
     }
-    api.client().r#move(proto::MoveRequest { instance, to, ..<_>::default() }).await.map(drop)
+    Ok(())
+}
+
+async fn move_instance(api: &AuthenticatedApi, instance: String, to: String) -> Result<ActionReply, Status> {
+    let begun = api.client().r#move(proto::MoveRequest { instance, to, ..<_>::default() }).await?.into_inner();
+    // A migration or a copy of the volumes may be given up, and then the instance keeps its generation.
+    let is_handover = begun.live || begun.with_volumes;
+    Ok(ActionReply::Begun { index: begun.index, generation: (!is_handover).then_some(begun.generation) })
+}
+
+async fn set_paused(api: &AuthenticatedApi, request: proto::SetInstancePausedRequest) -> Result<(), Status> {
+    api.client().set_instance_paused(request).await.map(drop)
+}
+
+/// Returns the job that restores `point`.
+async fn restore(api: &AuthenticatedApi, point: &Point) -> Result<proto::VolumeJobSpec, Status> {
+    let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
+    let status = api.client().status(request).await?.into_inner();
+    Ok(proto::VolumeJobSpec { restart: restore_restarts(&status, &point.instance.to_string()), ..point.restore() })
+}
+
+/// Returns whether a restore must start the instance. One that a user has stopped stays stopped, unless the host of its
+/// volumes is dead: only a start gives it another.
+fn restore_restarts(status: &proto::StatusReply, instance: &str) -> bool {
+    let Some(shown) = status.instances.iter().find(|shown| shown.name == instance) else { return false };
+    let is_stopped = shown.state() == Some(InstanceState::Stopped) && shown.node.is_empty();
+    let home = status.nodes.iter().find(|node| node.name == shown.volumes_host);
+    !is_stopped || home.is_some_and(|home| home.lease() == Some(LeaseState::Dead))
 }
 
 #[cfg(test)]
@@ -201,5 +287,29 @@ mod tests {
     fn the_cancellation_of_a_reboot_ignores_the_fields_that_every_dialog_sends() {
         let sent = r#"{"action": "cancel-reboot", "to": "", "host": "beta"}"#;
         assert!(matches!(serde_json::from_str::<WebAction>(sent), Ok(WebAction::CancelReboot)));
+    }
+
+    #[test]
+    fn a_restore_leaves_a_stopped_vm_stopped_unless_it_needs_another_host() {
+        for (state, node, is_dead, restarts) in [
+            (InstanceState::Running, "alpha", false, true),
+            (InstanceState::Stopped, "alpha", false, true),
+            (InstanceState::Stopped, "", false, false),
+            (InstanceState::Stopped, "", true, true),
+        ] {
+            let lease = if is_dead { LeaseState::Dead.to_string() } else { String::new() };
+            let status = proto::StatusReply {
+                nodes: vec![proto::Node { name: "alpha".into(), lease, ..<_>::default() }],
+                instances: vec![proto::Instance {
+                    name: "db-0".into(),
+                    state: state.to_string(),
+                    node: node.into(),
+                    volumes_host: "alpha".into(),
+                    ..<_>::default()
+                }],
+                ..<_>::default()
+            };
+            assert_eq!(restore_restarts(&status, "db-0"), restarts, "{state} on {node:?}, dead: {is_dead}");
+        }
     }
 }
