@@ -1,6 +1,7 @@
 //! The gRPC API for the CLI and the web UI. Root and the `blixard` group use its Unix socket; users connect over the
 //! network. All of their requests pass through `auth`.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -16,7 +17,6 @@ use blixard_model::refusal::RefusalReason;
 use blixard_model::types::{Hash, InvalidValue, NodeId, NodeName};
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::api_server::ApiServer;
-use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_sys::ignore_missing;
 use tokio::net::UnixListener;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -32,19 +32,16 @@ pub mod view;
 
 use blixard_proto::api as proto;
 use handlers::host_loss::SurvivalCache;
-use handlers::host_reports::HostReports;
+use handlers::host_reports::ReceivedReports;
 pub use handlers::instance::{GuestStream, Instances};
 use handlers::local_facts;
 pub use handlers::local_facts::{MemberStatus, PortStatus};
 pub use handlers::manifest_plan::plan_from_backup;
-use handlers::status::status;
-pub(crate) use handlers::status::unregistered_reboot;
 pub use handlers::task_output::TaskFiles;
 pub use middleware::auth::{AuthenticatedApi, CallerCredential};
 pub use middleware::caller::ApiCaller;
 pub(crate) use middleware::caller::account_name;
 pub use middleware::routing::ApiRouter;
-use middleware::scope::VmScope;
 use middleware::{concurrency, routing};
 
 use crate::notifications::Notifier;
@@ -107,8 +104,10 @@ pub struct ApiService {
     forced_stops: ForcedStops,
     /// Held from the check of an exit until its restart, which the log cannot make conditional.
     starting: Arc<tokio::sync::Mutex<()>>,
-    host_reports: watch::Sender<HostReports>,
-    volume_job_added: Arc<Notify>,
+    host_reports: watch::Sender<ReceivedReports>,
+    volume_jobs_changed: Arc<Notify>,
+    /// The ids of this host's jobs that a status may show as unfinished.
+    reported_jobs: watch::Sender<BTreeSet<String>>,
     limiter: concurrency::RequestLimiter,
     examining: Arc<Semaphore>,
     survival: SurvivalCache,
@@ -129,7 +128,8 @@ impl ApiService {
             suspension: watch::Sender::default(),
             forced_stops: ForcedStops::default(),
             host_reports: watch::Sender::default(),
-            volume_job_added: Arc::default(),
+            volume_jobs_changed: Arc::default(),
+            reported_jobs: watch::Sender::default(),
             limiter: concurrency::RequestLimiter::default(),
             examining: Arc::new(Semaphore::new(local_facts::MAX_EXAMINATIONS)),
             survival: SurvivalCache::default(),
@@ -140,6 +140,10 @@ impl ApiService {
     /// Records the id of the host's current boot.
     pub(crate) fn set_boot(&self, boot: Hash) {
         self.boot.get_or_init(|| boot);
+    }
+
+    pub(crate) fn boot(&self) -> Option<Hash> {
+        self.boot.get().copied()
     }
 
     /// Returns a client for the agent's own requests, which need no role.
@@ -219,41 +223,6 @@ impl ApiService {
             proto::Freshness::Linearizable => self.handle()?.barrier().await.map_err(|error| to_status(&error)),
             proto::Freshness::Stale => Ok(()),
         }
-    }
-
-    async fn read_status(&self, freshness: proto::Freshness) -> Result<proto::StatusReply, Status> {
-        // Fall back to the local state: status matters most when the cluster has no quorum.
-        let confirmed = match self.await_fresh(freshness).await {
-            Ok(()) => freshness == proto::Freshness::Linearizable,
-            Err(error) => {
-                tracing::debug!(
-                    error = error.message(),
-                    "no quorum confirmed the status; using this host's local state"
-                );
-                false
-            }
-        };
-        let expected = confirmed || freshness == proto::Freshness::Stale;
-        let mut reply = status(self, &self.handle()?).await?;
-        let mut has_quorum = false;
-        if let Some(cluster) = &mut reply.cluster {
-            cluster.confirmed = confirmed;
-            has_quorum = cluster.quorum;
-        }
-        if !expected && has_quorum {
-            let hint = if self.handle()?.latency().borrow().syncs.slow(std::time::Instant::now()).is_some() {
-                "the disk of the responding server is slow; run the command on another server"
-            } else {
-                "try again; if this persists, check the network and the disks of the servers"
-            };
-            reply.add_problems([proto::Problem::new(
-                ProblemCode::StatusUnconfirmed,
-                Subject::Cluster,
-                "no quorum confirmed this status in time, so it may be out of date",
-                hint,
-            )]);
-        }
-        VmScope::current().visible_status(&self.handle()?, reply)
     }
 
     async fn find_node(&self, name: &str) -> Result<NodeId, Status> {
@@ -354,7 +323,9 @@ fn to_status(error: &ProposeError) -> Status {
     match error {
         ProposeError::NoLeader { .. } => Status::unavailable(text),
         ProposeError::Stopped | ProposeError::NoServer => routing::not_here(text),
-        ProposeError::OutcomeUnknown { .. } | ProposeError::NotConfirmed { .. } => Status::deadline_exceeded(text),
+        ProposeError::OutcomeUnknown { .. } | ProposeError::NotConfirmed { .. } | ProposeError::DiskStalled { .. } => {
+            Status::deadline_exceeded(text)
+        }
         ProposeError::TooLarge { .. } => Status::invalid_argument(text),
         ProposeError::Limit(_) | ProposeError::OutdatedLevel(_) => Status::failed_precondition(text),
         ProposeError::Busy => Status::resource_exhausted(text),

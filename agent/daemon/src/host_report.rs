@@ -3,7 +3,7 @@
 //! The report is soft state. It needs neither a quorum nor a write to the log, so it also works while a disk is full.
 //! A report without problems is sent too, because it is the evidence that earlier ones are resolved.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::rpc::Rpc;
 use futures_util::future::select_all;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{self, JoinSet};
 
 use crate::api::ApiService;
 use crate::api::handlers::host_reports::MAX_ENTRIES;
@@ -124,6 +124,7 @@ impl Reporter {
         let mut report = self.volumes.borrow_and_update().clone();
         report.suspension.clone_from(&self.suspension.borrow_and_update());
         report.provider_routes.clone_from(&self.routes.borrow_and_update());
+        report.boot = api.boot().map_or_default(|boot| boot.to_string());
         report.listed_servers = config.servers().iter().map(|server| server.name.to_string()).collect();
 
         report.problems.extend(self.problems.iter_mut().flat_map(|problems| problems.borrow_and_update().clone()));
@@ -146,12 +147,21 @@ impl Reporter {
 
     /// Sends `report` to all servers, and records what their responses show.
     async fn publish(&mut self, report: &proto::VolumeReport, calls: &mut JoinSet<Option<Response>>) {
+        let jobs: BTreeSet<_> = report.jobs.iter().map(|job| job.id.clone()).collect();
+        self.api.reported_jobs().send_modify(|reported| reported.extend(jobs.iter().cloned()));
+
         self.api.store_own_report(self.config.name(), report.clone());
+        let mut awaited = HashSet::new();
         for server in self.handle.servers() {
-            calls.spawn(send(self.handle.clone(), server, report.clone()));
+            let call = calls.spawn(send(self.handle.clone(), server, report.clone()));
+            // A server that is down would delay every report to the others.
+            if self.handle.read(|state, _| state.is_alive(server)).unwrap_or(true) {
+                awaited.insert(call.id());
+            }
         }
 
-        let responses = collect_responses(calls).await;
+        let responses = collect_responses(calls, awaited).await;
+        self.api.reported_jobs().send_replace(jobs);
         self.clock.update(&responses.iter().filter_map(|response| response.offset).collect::<Vec<_>>());
         let round_trips = responses.into_iter().map(|response| (response.server, response.round_trip));
         self.handle.latency().send_modify(|latency| latency.round_trips.update(round_trips, Instant::now()));
@@ -205,12 +215,20 @@ fn is_following(handle: &Handle, server: NodeId) -> bool {
     is_alive.unwrap_or(false) && !handle.lagging().contains(&server)
 }
 
-/// Returns the last response of each server within [`RESPONSE_WAIT`]. The other calls continue.
-async fn collect_responses(calls: &mut JoinSet<Option<Response>>) -> Vec<Response> {
+/// Waits for the `awaited` calls, for at most [`RESPONSE_WAIT`], and returns the last response of each server. The other
+/// calls continue.
+async fn collect_responses(calls: &mut JoinSet<Option<Response>>, mut awaited: HashSet<task::Id>) -> Vec<Response> {
     let deadline = tokio::time::Instant::now() + RESPONSE_WAIT;
     let mut responses = BTreeMap::new();
-    while let Ok(Some(call)) = tokio::time::timeout_at(deadline, calls.join_next()).await {
-        responses.extend(call.ok().flatten().map(|response| (response.server.clone(), response)));
+    loop {
+        let finished = if awaited.is_empty() {
+            calls.try_join_next_with_id()
+        } else {
+            tokio::time::timeout_at(deadline, calls.join_next_with_id()).await.ok().flatten()
+        };
+        let Some(Ok((call, response))) = finished else { break };
+        awaited.remove(&call);
+        responses.extend(response.map(|response| (response.server.clone(), response)));
     }
     responses.into_values().collect()
 }
@@ -226,10 +244,21 @@ mod tests {
         let response = || Response { server: "beta".parse().unwrap(), round_trip: Some(RESPONSE_WAIT), offset: None };
         let (respond, responded) = tokio::sync::oneshot::channel();
         let mut calls = JoinSet::new();
-        calls.spawn(async move { responded.await.ok().map(|()| response()) });
-        assert_eq!(collect_responses(&mut calls).await.len(), 0);
+        let late = calls.spawn(async move { responded.await.ok().map(|()| response()) });
+        assert_eq!(collect_responses(&mut calls, [late.id()].into()).await.len(), 0);
         respond.send(()).unwrap();
-        assert_eq!(collect_responses(&mut calls).await.len(), 1);
+        let next = calls.spawn(async { None });
+        assert_eq!(collect_responses(&mut calls, [next.id()].into()).await.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn no_report_waits_for_a_server_that_is_down() {
+        let mut calls = JoinSet::new();
+        calls.spawn(std::future::pending());
+        let began = Instant::now();
+        let to_live_server = calls.spawn(async { None });
+        collect_responses(&mut calls, [to_live_server.id()].into()).await;
+        assert!(began.elapsed() < RESPONSE_WAIT);
     }
 
     #[test]

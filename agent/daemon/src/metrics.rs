@@ -22,9 +22,9 @@ use tonic::Status;
 
 use crate::api::{ApiRouter, ApiService};
 
-mod cluster;
+pub(crate) mod cluster;
 mod host;
-mod scrape;
+pub(crate) mod scrape;
 
 use scrape::Scrape;
 

@@ -33,7 +33,7 @@ use crate::config::Config;
 use crate::config::notifications::{HEARTBEAT, NotificationSettings};
 
 pub(crate) mod agent_failure;
-mod alerts;
+pub(crate) mod alerts;
 mod crashes;
 mod delivery;
 mod dispatcher;

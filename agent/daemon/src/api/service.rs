@@ -2,10 +2,10 @@
 
 use std::pin::Pin;
 
+use blixard_cluster::server::now;
 use blixard_model::command::{Command, Presence};
 use blixard_model::limits;
 use blixard_model::manifest::VmSpec;
-use blixard_model::refusal::{LIST_VMS_HINT, vm_not_found};
 use blixard_model::unit::Usage;
 use blixard_proto::api as proto;
 use blixard_proto::rpc::Rpc;
@@ -14,10 +14,9 @@ use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::handlers::attach::ConsoleTarget;
-use super::handlers::host_reports;
-use super::handlers::status::{explain_unreachable, status};
 use super::middleware::scope::VmScope;
 use super::middleware::{audit, routing};
+use super::view::observations::Confirmation;
 use super::{ApiService, check_size, parse, to_status, view};
 
 #[tonic::async_trait]
@@ -45,7 +44,9 @@ impl proto::api_server::Api for ApiService {
             let handle = handle.clone();
             let api = api.clone();
             let scope = scope.clone();
-            let replied = runtime.spawn(async move { scope.visible_status(&handle, status(&api, &handle).await?) });
+            let replied = runtime.spawn(async move {
+                scope.visible_status(&handle, api.whole_status(&handle, Confirmation::NotRequested).await?)
+            });
             async { replied.await.unwrap_or_else(|_| Err(Status::cancelled("the agent is stopping"))) }
         });
         Ok(Response::new(Box::pin(tokio_stream::once(Ok(first)).chain(replies))))
@@ -96,29 +97,7 @@ impl proto::api_server::Api for ApiService {
     async fn explain(&self, request: Request<proto::ExplainRequest>) -> Result<Response<proto::ExplainReply>, Status> {
         let request = request.into_inner();
         self.await_fresh(request.freshness()).await?;
-        let name = request.vm;
-        check_size(limits::NAME, "vm", name.len())?;
-
-        let mut instances = Vec::new();
-        let relays = host_reports::relays(&self.host_reports.borrow());
-        // Explaining an instance scans every node, so yield between batches to let entries be applied.
-        while self.read(|state, _| view::explain(state, &relays, &name, &mut instances))? {
-            tokio::task::yield_now().await;
-        }
-        explain_unreachable(self, &mut instances)?;
-        let shown = instances.iter_mut().filter_map(|explained| explained.instance.as_mut());
-        host_reports::show_guests(&self.host_reports.borrow(), shown, &mut Vec::new());
-        host_reports::explain_exposures(&self.host_reports.borrow(), &mut instances);
-
-        let scope = VmScope::current();
-        instances.retain(|explained| explained.instance.as_ref().is_some_and(|instance| scope.has_vm(&instance.vm)));
-        if instances.is_empty() {
-            return Err(Status::not_found(format!("{}; hint: {LIST_VMS_HINT}", vm_not_found(&name))));
-        }
-
-        self.explain_rehearsals(&mut instances).await?;
-        scope.redact(&self.handle()?, |redaction| redaction.explanations(&mut instances))?;
-        Ok(Response::new(proto::ExplainReply { instances }))
+        Ok(Response::new(proto::ExplainReply { instances: self.explanations(&request.vm).await? }))
     }
 
     async fn put_vm(&self, request: Request<proto::PutVmRequest>) -> Result<Response<proto::PutVmReply>, Status> {
@@ -306,10 +285,10 @@ impl proto::api_server::Api for ApiService {
         request: Request<proto::ListVolumesRequest>,
     ) -> Result<Response<proto::ListVolumesReply>, Status> {
         self.await_fresh(request.into_inner().freshness()).await?;
-        let mut volumes = self.read(|state, _| view::volumes(state))?;
+        let reports = self.reports();
+        let mut volumes = self.read(|state, _| view::volumes(state, &reports, now()))?;
         let scope = VmScope::current();
         volumes.retain(|directory| scope.has_instance(&directory.instance));
-        super::handlers::host_reports::describe_set_aside(&self.host_reports.borrow(), &mut volumes);
         let mut saved_files = self.read(|state, _| view::saved_files(state))?;
         saved_files.retain(|archive| scope.has_instance(&archive.instance));
         Ok(Response::new(proto::ListVolumesReply { volumes, saved_files }))
@@ -349,6 +328,13 @@ impl proto::api_server::Api for ApiService {
         }
         let written = handle.log_progress().into_iter().map(|(node, index)| (node.0, index)).collect();
         Ok(Response::new(proto::ReadLogProgressReply { written }))
+    }
+
+    async fn list_awaited_routes(
+        &self,
+        request: Request<proto::ListAwaitedRoutesRequest>,
+    ) -> Result<Response<proto::ListAwaitedRoutesReply>, Status> {
+        self.awaited_routes(&request.into_inner().host).await.map(Response::new)
     }
 
     async fn rotate_authority(
@@ -471,7 +457,7 @@ impl proto::api_server::Api for ApiService {
         &self,
         request: Request<proto::RenewTrialRequest>,
     ) -> Result<Response<proto::RenewTrialReply>, Status> {
-        self.renew_or_end_trial(request.get_ref()).map(Response::new)
+        self.renew_or_end_trial(request.get_ref()).await.map(Response::new)
     }
 
     type AttachTrialStream = Self::AttachStream;
@@ -608,7 +594,7 @@ impl proto::api_server::Api for ApiService {
         &self,
         request: Request<proto::VolumeJobRef>,
     ) -> Result<Response<proto::ListVolumeJobsReply>, Status> {
-        Ok(Response::new(proto::ListVolumeJobsReply { jobs: self.list_jobs(&request.get_ref().id)? }))
+        Ok(Response::new(proto::ListVolumeJobsReply { jobs: self.list_jobs(&request.get_ref().id).await? }))
     }
 
     async fn cancel_volume_job(

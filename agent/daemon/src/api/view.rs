@@ -1,7 +1,8 @@
-//! Pure functions that convert the state and Raft status into API messages.
+//! Pure functions that compute the API's messages from the replicated state and the [observations] beside it.
+//!
+//! Every interface shows what these functions return. No handler corrects a reply afterwards; it may only remove what the
+//! caller must not see.
 
-use blixard_cluster::pki::anchor_of;
-use blixard_cluster::server::{self, RaftStatus};
 use blixard_core::schedule::UnfitReason;
 use blixard_core::state::{EpochOrigin, State, Token, TokenUse};
 use blixard_model::types::{NodeId, TokenId};
@@ -9,14 +10,16 @@ use blixard_proto::api as proto;
 use blixard_proto::state::TokenState;
 
 mod addresses;
+mod condition;
+mod explanations;
 mod failover;
 mod floating;
 pub mod floating_moves;
 pub mod forecast;
 mod health;
 mod held_updates;
+mod instance_problems;
 mod instances;
-pub mod leaderless;
 mod lost_host;
 pub mod maintenance;
 pub mod manifest_plan;
@@ -24,19 +27,21 @@ pub mod manifests;
 pub mod migrations;
 mod networks;
 mod nodes;
+pub mod observations;
 mod plan_warnings;
 pub mod plans;
 mod problems;
 pub mod provider_routes;
 mod redundancy;
 pub mod releases;
+pub mod reports;
 mod rollouts;
 pub mod rules;
 mod secret;
 mod services;
 mod shutdown;
-pub mod snapshots;
 pub mod standbys;
+mod status;
 mod stuck_tasks;
 pub mod survival;
 pub mod surviving_copies;
@@ -48,64 +53,14 @@ pub mod unknowns;
 pub mod upgrade;
 mod volumes;
 
-pub use instances::{Page, explain, page};
-use nodes::node;
-use problems::problems;
-pub use problems::{lagging, port_fault};
+pub use explanations::{Rehearsals, explain, named};
+pub use instances::page;
+pub use status::{overview, status};
 pub use tasks::tasks;
 pub use volumes::{saved_files, volumes};
 
 /// Maximum nodes named in a pending reason, so that status does not grow as nodes × instances. `explain` lists all.
 const MAX_NAMED_NODES: usize = 10;
-
-/// Returns the status without the instances, which are paged separately.
-pub fn overview(state: &State, raft_status: &RaftStatus, routes: &provider_routes::Reported) -> proto::StatusReply {
-    let mut nodes: Vec<_> = state.nodes().iter().map(|(id, member)| node(state, raft_status, *id, member)).collect();
-    provider_routes::show(state, routes, &mut nodes);
-
-    let problems = problems(state, raft_status, &nodes);
-    let clock = server::now().into();
-    let (rollouts, rollout_problems) = rollouts::rollouts(state, clock);
-    let (services, service_problems) = services::all(state);
-    let mut reply = proto::StatusReply {
-        cluster: Some(cluster(state, raft_status)),
-        nodes,
-        held: manifests::pending(state),
-        rollouts,
-        services,
-        reboots: maintenance::reboots(state, &raft_status.lagging, clock),
-        shutdown: shutdown::phase(state).map_or_default(|phase| phase.to_string()),
-        ..proto::StatusReply::default()
-    };
-    provider_routes::explain_reboot(&mut reply);
-    reply.add_problems(problems.into_iter().chain(rollout_problems).chain(service_problems));
-    reply
-}
-
-fn cluster(state: &State, raft_status: &RaftStatus) -> proto::Cluster {
-    let leader = raft_status.leader.and_then(|raft| state.node_of_raft(raft));
-    let renewal = state.cluster().and_then(|cluster| cluster.epoch_origin);
-    proto::Cluster {
-        id: state.cluster().map_or_default(|cluster| cluster.id.to_string()),
-        leader: leader.map_or_default(|(_, node)| node.name.to_string()),
-        term: raft_status.term.0,
-        quorum: raft_status.has_quorum(),
-        servers: count(raft_status.voters.len()),
-        applied: raft_status.applied,
-        answered_by: state.name_of(raft_status.node),
-        confirmed: false,
-        feature_level: state.level().unwrap_or_default().0,
-        checked_at: state.consistency_check().map_or(0, |check| check.at),
-        checked_equal: state.consistency_check().map_or(0, |check| count(check.agreeing_servers())),
-        epoch: state.cluster().map_or(0, |cluster| cluster.epoch.number),
-        renewal: renewal.map_or("", |(how, _)| renewal_label(how)).to_owned(),
-        renewed_at: renewal.map_or(0, |(_, at)| at.0),
-        certificate_expires: 0,
-        takeover: failover::status_label(state).to_owned(),
-        upgrade: None,
-        authority: state.cluster().and_then(anchor_of).map_or_else(String::new, |anchor| anchor.to_string()),
-    }
-}
 
 fn count(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
@@ -184,3 +139,6 @@ pub fn tokens(state: &State) -> Vec<proto::Token> {
     tokens.sort_by_key(|token| token.created);
     tokens
 }
+
+#[cfg(test)]
+mod tests;

@@ -15,7 +15,7 @@ use crate::api::handlers::host_reports::MAX_ENTRIES;
 use crate::config::{Backups, Config};
 use crate::disk_task::DiskTask;
 use crate::volume_jobs::supervisor::Supervisor;
-use crate::volume_jobs::{JobDir, ObservedJob, queued_backups};
+use crate::volume_jobs::{JobDir, ObservedJob, failed_backups, queued_backups};
 
 mod backups;
 mod context;
@@ -62,7 +62,7 @@ pub async fn run<U: HostUnits>(
         let interval = if is_busy { PROGRESS_INTERVAL } else { IDLE_INTERVAL };
         tokio::select! {
             () = supervisor.record_next_start() => {}
-            () = api.volume_job_added() => {}
+            () = api.volume_jobs_changed() => {}
             () = runs::changed(&gatherer.handle, &gatherer.run_dir, &pass.runs) => {}
             () = copies::changed(&gatherer.run_dir, &pass.report.copies, interval) => {}
         }
@@ -146,8 +146,9 @@ impl Gatherer {
     async fn inspect_disk(&mut self, context: Context) -> bool {
         let jobs = self.jobs.clone();
         let targets = self.config.backups.clone();
+        let data_dir = self.config.node.data_dir.clone();
         let inspect = move || {
-            let observed = jobs.all();
+            let observed = failed_backups::preserve(&jobs, &context.volumes, &data_dir);
             queued_backups::record(&jobs, &observed, &context.volumes);
             Findings::of(&context, &observed, &targets)
         };

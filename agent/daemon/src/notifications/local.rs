@@ -13,8 +13,8 @@ use super::Notifier;
 use super::alerts::{Alert, Key, Urgency};
 use super::ledger::Ledger;
 use super::tracker::{Observation, Tracker};
+use crate::api::ApiService;
 use crate::api::view::suspension;
-use crate::api::{ApiService, unregistered_reboot};
 use crate::config::notifications::{HEARTBEAT, NotificationSettings};
 
 /// The interval at which a host checks that the leader has targets, and the timeout for that.
@@ -110,7 +110,8 @@ fn no_quorum(host: &NodeName, handle: &Handle, api: &ApiService) -> Problem {
     let unreachable = handle.unreachable_servers();
     let names = handle.read(|state, _| unreachable.iter().map(|node| state.name_of(*node)).collect::<Vec<_>>());
     facts.extend(names.unwrap_or_default().iter().map(|name| format!("{name} is unreachable")));
-    if matches!(unregistered_reboot(api, handle), Ok(Some(_))) {
+    let seen = api.observations(handle).unwrap_or_default();
+    if let Ok(Some(_)) = handle.read(|state, own| seen.unregistered_reboot(state, own.node)) {
         facts.push(format!("{host} has rebooted, and runs no VM until the quorum returns"));
     }
     let suspended = api.suspension().borrow().clone();
@@ -118,7 +119,7 @@ fn no_quorum(host: &NodeName, handle: &Handle, api: &ApiService) -> Problem {
     let relays: Vec<_> =
         api.relay_statuses(host).into_iter().map(|relay| (relay.instance, relay.writes_wait)).collect();
     facts.extend(waiting_writes(&relays));
-    let hint = handle.recovery_hint().and_then(|text| ErrorText::parse(&text).hint).unwrap_or_else(|| {
+    let hint = seen.recovery_hint.and_then(|text| ErrorText::parse(&text).hint).unwrap_or_else(|| {
         format!("check the network of {host}, and start a majority of the servers; see `blixard status` on a server")
     });
     Problem::new(ProblemCode::NoLeader, Subject::Host(host.as_str()), facts.join("; "), hint)

@@ -15,7 +15,6 @@ use tonic::Status;
 
 use crate::api::view::survival;
 use crate::api::view::unknowns::Unknowns;
-use crate::api::view::upgrade::NO_FAILOVER;
 use crate::api::{ApiService, check_size, to_status};
 
 /// Maximum time of one read, once it has covered one node.
@@ -54,7 +53,7 @@ impl ApiService {
         check_size(limits::NAME, "node", name.len())?;
         let is_named = |state: &State, node| name.is_empty() || state.nodes()[&node].name.as_str() == name;
         let voters = self.read(|state, raft_status| raft_status.voters(state))?;
-        let outdated = self.handle()?.outdated_level().map(|_| NO_FAILOVER.to_owned());
+        let caveats = survival::caveats(&self.observations(&self.handle()?)?);
         let mut losses = Vec::new();
         let add = |state: &State, gone, estimate: LossEstimate| {
             let ends_quorum = voters.breaks_quorum(state, |node| node == gone);
@@ -62,7 +61,7 @@ impl ApiService {
             estimate.moved.iter().for_each(|(id, node)| unknowns.add_start(state, id, *node));
             losses.push(proto::Loss {
                 ends_quorum,
-                unknown: outdated.iter().cloned().chain(unknowns.lines()).collect(),
+                unknown: caveats.iter().cloned().chain(unknowns.lines()).collect(),
                 ..survival::loss(state, gone, &estimate)
             });
         };

@@ -12,18 +12,20 @@ use blixard_core::lease::margin::Margin;
 use blixard_core::state::State;
 use blixard_model::types::{InstanceId, Need, NodeId, Timestamp};
 use blixard_proto::api as proto;
+use blixard_proto::problem::ProblemCode;
 use blixard_sys::boot_time;
 use futures_util::future::join_all;
 use futures_util::{FutureExt as _, Stream};
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::host_reports;
 use super::instance::forward_with_timeout;
 use crate::api::{ApiService, to_status};
 
 /// Timeout for a reachability probe of a server.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+const DISK_FAULTS: [ProblemCode; 3] = [ProblemCode::DiskFull, ProblemCode::DiskFailed, ProblemCode::DiskHanging];
 
 /// Maximum concurrent examinations. Each writes to the WAL's disk and continues after its caller disconnects.
 pub(crate) const MAX_EXAMINATIONS: usize = 4;
@@ -91,8 +93,9 @@ impl ApiService {
                 "earlier checks of this host are still running; its disk may be unresponsive",
             ));
         };
-        let host = self.read(|state, raft_status| state.name_of(raft_status.node))?;
-        let disk_problems = host_reports::disk_problems(&self.host_reports.borrow(), &host);
+        let reports = self.reports();
+        let own = self.read(|state, raft_status| reports.of_node(state, raft_status.node))?;
+        let disk_problems = own.map_or_default(|report| report.problems_with(&DISK_FAULTS).cloned().collect());
 
         let examined = async move {
             let _permit = permit;

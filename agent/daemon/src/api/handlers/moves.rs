@@ -17,7 +17,7 @@ use blixard_proto::state::copy_date;
 use tonic::Status;
 
 use super::drain::unknown;
-use super::{host_reports, live_migration};
+use super::live_migration;
 use crate::api::middleware::redaction::Redaction;
 use crate::api::middleware::scope::VmScope;
 use crate::api::view::maintenance::end_drain_command;
@@ -96,11 +96,9 @@ impl ApiService {
 
         let mode = match live_migration::mode(request.live()) {
             // QEMU cannot hand over a disk that it cannot flush, so the instance restarts instead.
-            LiveMode::Auto if host_reports::has_failed_disk(&self.host_reports.borrow(), &instance) => LiveMode::Never,
+            LiveMode::Auto if self.reports().has_failed_disk(&instance) => LiveMode::Never,
             // The source's relay would refuse to migrate damaged volumes, so the instance restarts instead.
-            LiveMode::Auto if host_reports::damage_of(&self.host_reports.borrow(), &instance).is_some() => {
-                LiveMode::Never
-            }
+            LiveMode::Auto if self.reports().damage_of(&instance).is_some() => LiveMode::Never,
             mode => mode,
         };
         if abandon_volumes && mode == LiveMode::Always {
@@ -118,7 +116,7 @@ impl ApiService {
 
     /// Refuses to copy damaged volumes to a third host, which would replace the standby that has them intact.
     fn check_undamaged(&self, id: &InstanceId, to: NodeId) -> Result<(), Status> {
-        let Some(damage) = host_reports::damage_of(&self.host_reports.borrow(), id) else { return Ok(()) };
+        let Some(damage) = self.reports().damage_of(id) else { return Ok(()) };
         self.read(|state, _| match state.failover_standby(id).filter(|standby| standby.copy.is_current()) {
             Some(standby) if standby.node != to && state.volumes_on(id) != Some(to) => {
                 Err(Status::failed_precondition(format!(

@@ -3,7 +3,6 @@
 //! The request's command is applied to a copy of the state, so the plan is refused for the same reasons as the request.
 //! Nothing is proposed, so a plan leaves no event.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use blixard_cluster::server::{RaftStatus, now};
@@ -99,9 +98,7 @@ impl ApiService {
     /// Only the standby knows whether its copy is unclean, so the state's plan lacks that warning.
     async fn plan_acceptance(&self, request: &proto::AcceptCopyRequest) -> Result<OperationPlan, Status> {
         let mut plan = self.plan_of(self.accept_command(request).await?).await?;
-        let relays = super::host_reports::relays(&self.host_reports.borrow());
-        let mut statuses = relays.values().flat_map(BTreeMap::values);
-        if statuses.any(|status| status.instance == request.instance && status.unclean) {
+        if self.reports().relays_of(&parse(&request.instance)?).any(|relay| relay.unclean) {
             plan.warnings.push(format!("the copy of {} is unclean: {UNCLEAN_COPY}", request.instance));
         }
         Ok(plan)

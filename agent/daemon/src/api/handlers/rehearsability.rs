@@ -1,40 +1,36 @@
 //! Says in `explain` whether an update of a VM can be rehearsed, and what the VM lacks for that.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use blixard_host::runner::Runner;
 use blixard_host::trial::{isolation, view};
-use blixard_proto::api as proto;
 use tonic::Status;
 
+use crate::api::middleware::scope::VmScope;
 use crate::api::view::trials::{self, Prerequisites};
+use crate::api::view::{Rehearsals, named};
 use crate::api::{ApiService, in_background};
 
 /// `explain` must also respond on a host whose store hangs.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl ApiService {
-    /// Adds the explanation to the first instance of each VM. The runners of its replicas differ only in their names.
-    pub(crate) async fn explain_rehearsals(&self, instances: &mut [proto::Explained]) -> Result<(), Status> {
-        let mut first_of_vm = BTreeMap::new();
-        for explained in instances {
-            if let Some(proto::Instance { vm, name, .. }) = &explained.instance
-                && let Ok(id) = name.parse()
-            {
-                first_of_vm.entry(vm.clone()).or_insert((id, &mut explained.rehearsal));
-            }
-        }
+    /// Describes the rehearsal of each VM that `name` selects within `scope`.
+    pub(crate) async fn rehearsals(&self, name: &str, scope: &VmScope) -> Result<Rehearsals, Status> {
+        let mut instances: Vec<_> =
+            self.read(|state, _| named(state, name).iter().map(|(id, _)| (*id).clone()).collect())?;
+        instances.dedup_by(|next, first| next.vm == first.vm);
 
-        for (id, text) in first_of_vm.into_values() {
+        let mut rehearsals = Rehearsals::new();
+        for id in instances.into_iter().filter(|id| scope.has_vm(id.vm.as_str())) {
             let (known, host) = self.read(|state, own| (trials::prerequisites(state, &id), state.name_of(own.node)))?;
             let Some(known) = known else { continue };
             let described = tokio::time::timeout(READ_TIMEOUT, in_background(move || Ok(describe(known, &host)))).await;
             if let Ok(described) = described {
-                *text = described?;
+                rehearsals.insert(id.vm, described?);
             }
         }
-        Ok(())
+        Ok(rehearsals)
     }
 }
 

@@ -13,7 +13,7 @@ use blixard_proto::api as proto;
 use tonic::Status;
 
 use super::host_loss::takeovers;
-use super::host_reports::{HostReports, booted_runner};
+use crate::api::view::reports::HostReports;
 use crate::api::{ApiService, node_named, parse};
 
 /// An instance has up to four runners: the declared one, the one that it runs, the one before its update, and the booted one.
@@ -40,7 +40,7 @@ impl ApiService {
         } else {
             Kept::Eligible
         };
-        let reports = self.host_reports.borrow().clone();
+        let reports = self.reports();
         self.read(|state, _| {
             let guests = guest_runners(state, &reports, node);
             if state.instances().len() > MAX_TRACKED_INSTANCES {
@@ -108,8 +108,9 @@ fn guest_runners(state: &State, reports: &HostReports, node: NodeId) -> Vec<prot
             return None;
         }
         let instance = id.to_string();
-        let reported = booted_runner(reports, &state.nodes().get(&placement.node)?.name, &instance);
-        let booted = reported.or_else(|| placement.runners().next().map(StorePath::as_str))?.to_owned();
+        let reported = reports.of_node(state, placement.node).and_then(|report| report.booted_runners.get(id));
+        let booted =
+            reported.map(String::as_str).or_else(|| placement.runners().next().map(StorePath::as_str))?.to_owned();
         let is_target = placement.node != node
             && blocked_reason(state, id).is_none()
             && state.desired_spec(id).is_some_and(|spec| could_ever_run(state, node, &spec));

@@ -62,7 +62,7 @@ impl ApiService {
         Ok(spec)
     }
 
-    pub(crate) fn renew_or_end_trial(
+    pub(crate) async fn renew_or_end_trial(
         &self,
         request: &proto::RenewTrialRequest,
     ) -> Result<proto::RenewTrialReply, Status> {
@@ -79,6 +79,7 @@ impl ApiService {
         };
         requested.map_err(|error| Status::internal(error_chain(&error)))?;
         let private_key = trial::login_key(jobs.run_dir(), &name).unwrap_or_default();
+        self.withdraw_if_finished(&record.job).await;
         Ok(proto::RenewTrialReply { job: Some(record.job), status: record.trial_status, private_key })
     }
 

@@ -1,5 +1,8 @@
 //! The RPCs that start, list and cancel this host's volume jobs.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use blixard_host::backup::targets::restic::settings::ResticSettings;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_model::command::AuditAction;
@@ -8,6 +11,7 @@ use blixard_model::types::{InstanceId, NodeName};
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 use blixard_sys::error_chain;
+use tokio::sync::watch;
 use tonic::Status;
 
 use crate::api::middleware::caller::ApiCaller;
@@ -22,6 +26,8 @@ const MAX_ACTIVE_JOBS: usize = 1000;
 /// Maximum length of the name of a backup or snapshot.
 const MAX_NAME_BYTES: usize = limits::BACKUP_NAME.max;
 const MAX_PEERS: usize = limits::VOLUME_JOBS.max;
+/// A hanging disk or server delays the host's report, but must not hide the outcome of a job.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ApiService {
     /// Queues a job, which the agent then starts. A repeated request returns the existing job.
@@ -65,7 +71,7 @@ impl ApiService {
         let action = describe_request(operation, &spec, trial.as_ref());
         let record = JobRecord { trial, ..JobRecord::new(&host, &id, spec, JobState::Queued) };
         write_new_job(&jobs, &id, operation, &record)?;
-        self.volume_job_added.notify_one();
+        self.volume_jobs_changed.notify_one();
 
         if let Some(words) = action {
             self.record_action(job_action(&words, instance.as_ref()));
@@ -74,14 +80,16 @@ impl ApiService {
     }
 
     /// Returns the job with this id, or all jobs if it is empty.
-    pub(crate) fn list_jobs(&self, id: &str) -> Result<Vec<proto::VolumeJob>, Status> {
+    pub(crate) async fn list_jobs(&self, id: &str) -> Result<Vec<proto::VolumeJob>, Status> {
         let (jobs, _) = self.instances()?.volume_jobs();
         if id.is_empty() {
             let scope = VmScope::current();
             let all = jobs.all().into_iter().map(|job| job.record.job);
             return Ok(all.filter(|job| !job.is_listing() && scope.has_job(job)).collect());
         }
-        Ok(vec![find(&jobs, &parse_id(id)?)?])
+        let job = find(&jobs, &parse_id(id)?)?;
+        self.withdraw_if_finished(&job).await;
+        Ok(vec![job])
     }
 
     pub(crate) fn cancel_job(&self, id: &str) -> Result<(), Status> {
@@ -97,9 +105,23 @@ impl ApiService {
         Ok(())
     }
 
-    /// Returns once a job has been queued.
-    pub async fn volume_job_added(&self) {
-        self.volume_job_added.notified().await;
+    /// Returns once a job has been queued, or a client has found one finished.
+    pub async fn volume_jobs_changed(&self) {
+        self.volume_jobs_changed.notified().await;
+    }
+
+    pub(crate) fn reported_jobs(&self) -> &watch::Sender<BTreeSet<String>> {
+        &self.reported_jobs
+    }
+
+    /// If `job` has finished, waits until the servers have a report without it. Otherwise a client that is told of its
+    /// end could still find it in progress in the next status.
+    pub(super) async fn withdraw_if_finished(&self, job: &proto::VolumeJob) {
+        if job.is_finished() && self.reported_jobs.borrow().contains(&job.id) {
+            self.volume_jobs_changed.notify_one();
+            let mut reported = self.reported_jobs.subscribe();
+            _ = tokio::time::timeout(WITHDRAWAL_TIMEOUT, reported.wait_for(|ids| !ids.contains(&job.id))).await;
+        }
     }
 }
 

@@ -380,7 +380,7 @@ mod tests {
         /// Returns the instance's displayed state and reason.
         fn shown(&self) -> (String, String) {
             let mut all = Vec::new();
-            crate::api::view::explain(&self.0, &[].into(), "web", &mut all);
+            crate::api::view::explain(&self.0, &<_>::default(), &[].into(), "web", &mut all);
             let shown = all.remove(0).instance.unwrap();
             (shown.state, shown.reason)
         }
@@ -564,7 +564,7 @@ mod tests {
         for (system, fits) in [("x86_64-linux", true), ("aarch64-linux", false)] {
             let mut cluster = Cluster::of(1, false);
             cluster.declare(VmSpec { system: system.to_owned(), ..manual() });
-            let shown = crate::api::view::page(&cluster.0, &[].into(), None, |_| true).instances.remove(0);
+            let shown = crate::api::view::page(&cluster.0, &<_>::default(), None, |_| true).instances.remove(0);
             assert_eq!(shown.about_to_be_placed, Some(fits), "{}", shown.reason);
             assert_eq!(shown.reason == "about to be placed", fits);
         }

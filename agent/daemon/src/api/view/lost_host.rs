@@ -15,6 +15,17 @@ use super::surviving_copies::{has_only_current_volumes, safe_step_on};
 pub fn problem(state: &State, raft_status: &RaftStatus, host: &proto::Node) -> Problem {
     let name = &host.name;
     let node = NodeId(host.id);
+    // No leader has recorded the loss, so none of the commands below would be accepted.
+    if state.is_alive(node) {
+        let message = format!("host {name} is unreachable");
+        return Problem::new(
+            ProblemCode::HostUnreachable,
+            Subject::Host(name),
+            message,
+            "start it, or repair the network",
+        );
+    }
+
     let remove = removal(state, node);
     let rejoin = rejoin_step(name);
     if state.is_confirmed_dead(node) {

@@ -8,10 +8,10 @@ use blixard_model::replication::CopyState;
 use blixard_model::types::{Availability, InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
-use blixard_proto::state::{InstanceState, MigrationPhase};
+use blixard_proto::state::MigrationPhase;
 
 use super::maintenance::end_drain_command;
-use super::standbys::Relays;
+use super::observations::Observations;
 
 const STUCK_AFTER_MS: u64 = 30_000;
 
@@ -25,26 +25,29 @@ pub fn reason_text(reason: &BlockedReason) -> String {
     reason.to_string().replace('\n', "; ")
 }
 
-/// Adds an instance's current and last migration to its view.
-pub(super) fn show(state: &State, relays: &Relays, id: &InstanceId, shown: &mut proto::Instance) {
-    shown.last_migration = state.last_migration(id).map(|outcome| match outcome {
+/// Returns the outcome of an instance's last migration.
+pub(super) fn last(state: &State, id: &InstanceId) -> Option<proto::LastMigration> {
+    state.last_migration(id).map(|outcome| match outcome {
         &MigrationOutcome::Completed { pause_ms, total_ms } => {
             proto::LastMigration { pause_ms, total_ms, error: String::new() }
         }
         MigrationOutcome::Failed { failure, .. } => {
             proto::LastMigration { error: failure.to_string(), ..<_>::default() }
         }
-    });
+    })
+}
 
+/// Returns the migration that an instance is in or waits for, and the reason that describes it.
+pub(super) fn current(state: &State, seen: &Observations, id: &InstanceId) -> Option<(proto::Migration, String)> {
     let current = state.migration(id);
     let to = match (current, state.migration_request(id)) {
         (Some(migration), _) => migration.to,
         (None, Some(request)) => request.to,
-        (None, None) => return,
+        (None, None) => return None,
     };
     let progress = match current {
         Some(migration) if migration.phase == AttemptPhase::Copying => {
-            memory_progress(state, relays, id, migration.from)
+            seen.reports.of_node(state, migration.from).and_then(|source| source.relays.get(id)?.memory)
         }
         _ => None,
     };
@@ -64,16 +67,8 @@ pub(super) fn show(state: &State, relays: &Relays, id: &InstanceId, shown: &mut 
     };
 
     let host = state.name_of(to);
-    if shown.state() == Some(InstanceState::Running) {
-        shown.reason = format!("migrating live to {host}; {what}");
-    }
-    shown.migration = Some(proto::Migration { host, phase: phase.to_string(), progress });
-}
-
-/// Returns how far the copy of an instance's memory has come, according to the relay of its `source`.
-fn memory_progress(state: &State, relays: &Relays, id: &InstanceId, source: NodeId) -> Option<proto::MemoryProgress> {
-    let host = &state.nodes().get(&source)?.name;
-    relays.get(host)?.get(id)?.memory
+    let reason = format!("migrating live to {host}; {what}");
+    Some((proto::Migration { host, phase: phase.to_string(), progress }, reason))
 }
 
 /// Returns what a requested migration to `to` waits for.
@@ -111,8 +106,8 @@ pub(super) fn problem(state: &State, id: &InstanceId, now: Timestamp) -> Option<
     Some(Problem::new(ProblemCode::MigrationStuck, Subject::Instance(&id.to_string()), message, hint))
 }
 
-/// Marks an instance that still runs on the hypervisor of an earlier runner, and returns its notice.
-pub(super) fn show_outdated_hypervisor(state: &State, id: &InstanceId, shown: &mut proto::Instance) -> Option<Problem> {
+/// Returns how an instance can leave the hypervisor of an earlier runner, if it still runs on one.
+pub(super) fn outdated_hypervisor(state: &State, id: &InstanceId) -> Option<proto::OutdatedHypervisor> {
     let placement = state.observed_placement(id)?;
     if !state.has_outdated_hypervisor(id) {
         return None;
@@ -126,12 +121,14 @@ pub(super) fn show_outdated_hypervisor(state: &State, id: &InstanceId, shown: &m
                 && state.nodes()[&node].availability == Availability::Active
                 && target_reason(state, id, node).is_none()
         });
-    shown.outdated_hypervisor = Some(proto::OutdatedHypervisor { can_migrate });
+    Some(proto::OutdatedHypervisor { can_migrate })
+}
 
-    let migrate = if can_migrate { "`blixard vm move --outdated` to migrate it live, or " } else { "" };
+pub(super) fn outdated_notice(id: &InstanceId, outdated: proto::OutdatedHypervisor) -> Problem {
+    let migrate = if outdated.can_migrate { "`blixard vm move --outdated` to migrate it live, or " } else { "" };
     let message = format!("{id} still runs on the QEMU of an earlier configuration");
     let hint = format!("run {migrate}`blixard vm restart {id}`");
-    Some(Problem::new(ProblemCode::HypervisorOutdated, Subject::Instance(&id.to_string()), message, hint))
+    Problem::new(ProblemCode::HypervisorOutdated, Subject::Instance(&id.to_string()), message, hint)
 }
 
 /// Returns whether a running instance would migrate live, and why not.

@@ -1,14 +1,17 @@
 //! The node view for status.
 
 use blixard_cluster::server::RaftStatus;
-use blixard_core::state::{Absence, Node, State};
+use blixard_core::state::{Absence, State};
 use blixard_model::types::NodeId;
 use blixard_proto::api as proto;
-use blixard_proto::state::{Label as _, MemberRole};
+use blixard_proto::state::{Label as _, LeaseState, MemberRole};
 
-use super::{amount, count, failover, networks};
+use super::observations::Observations;
+use super::{amount, count, failover, networks, provider_routes};
 
-pub fn node(state: &State, raft_status: &RaftStatus, id: NodeId, member: &Node) -> proto::Node {
+/// Returns the view of the member `id`.
+pub fn node(state: &State, raft_status: &RaftStatus, seen: &Observations, id: NodeId) -> proto::Node {
+    let member = &state.nodes()[&id];
     let role = match member.raft {
         _ if state.absent().get(&id) == Some(&Absence::Away) => MemberRole::Absent,
         None => MemberRole::Worker,
@@ -16,7 +19,14 @@ pub fn node(state: &State, raft_status: &RaftStatus, id: NodeId, member: &Node) 
         Some(raft) if raft_status.voters.contains(&raft) => MemberRole::Follower,
         Some(_) => MemberRole::Learner,
     };
-    let status = state.node_liveness(id);
+    let is_reachable = seen.is_reachable(state, id);
+    let liveness = state.node_liveness(id).filter(|recorded| recorded.alive == is_reachable);
+    let lease = match failover::lease(member) {
+        LeaseState::Armed if seen.has_lost_lease(state, id) => LeaseState::Unarmed,
+        recorded => recorded,
+    };
+    let has_diverged = state.consistency_check().is_some_and(|check| check.diverged.contains_key(&id));
+
     let worker = member.info.as_ref().map(|info| {
         let free = info.resources.saturating_sub(state.used(id));
         let total = info.resources;
@@ -32,23 +42,24 @@ pub fn node(state: &State, raft_status: &RaftStatus, id: NodeId, member: &Node) 
             no_fence: info.no_fence.clone().unwrap_or_default(),
         }
     });
+    let awaited_routes = provider_routes::awaited(state, &seen.routes, id, seen.now.into());
     proto::Node {
         name: member.name.to_string(),
         id: id.0,
         address: member.address.to_string(),
         role: role.to_string(),
-        alive: status.is_some_and(|status| status.alive),
-        since: status.map_or(0, |status| status.since.0),
+        alive: is_reachable,
+        since: liveness.map_or(0, |liveness| liveness.since.0),
         worker,
         leaving: member.leaving,
         availability: member.availability.label().to_owned(),
-        held: count(state.workload_count(id)),
-        lease: failover::lease(member).to_string(),
+        held: count(state.workload_count(id) + awaited_routes.len()),
+        lease: lease.to_string(),
         epoch: member.lease.epoch.0,
-        out_of_sync: state.consistency_check().is_some_and(|check| check.diverged.contains_key(&id)),
+        out_of_sync: has_diverged || (is_reachable && raft_status.lagging.contains(&id)),
         networks: networks::of_host(state, id),
         broken_tunnels: state.broken_tunnels(id).map(|peer| state.name_of(peer)).collect(),
-        // These come from the reports of the hosts.
-        awaited_routes: Vec::new(),
+        awaited_routes,
+        tasks: count(state.tasks_on(id).count()),
     }
 }

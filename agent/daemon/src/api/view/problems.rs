@@ -1,22 +1,28 @@
-//! The problems of the cluster and its hosts. Instance problems are in `instances`.
+//! The problems of the cluster and its hosts. Those of an instance are part of its view.
 
-use blixard_cluster::server::{self, RaftStatus};
+use blixard_cluster::server::RaftStatus;
 use blixard_core::schedule::awaited_copies;
 use blixard_core::state::{Divergence, Node, State};
 use blixard_host::shared_storage::identity;
 use blixard_model::types::NodeId;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_sys::ErrorText;
 
+use super::observations::{Confirmation, Observations};
 use super::redundancy::{self, Servers};
-use super::{absent_names, failover, lost_host, maintenance, renewal_label, secret, volumes};
+use super::{
+    absent_names, failover, lost_host, maintenance, renewal_label, secret, suspension, unjoined, upgrade, volumes,
+};
 
-pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) -> Vec<Problem> {
+/// Returns the problems that follow from the state and from the views of the `nodes`.
+pub fn problems(state: &State, raft_status: &RaftStatus, seen: &Observations, nodes: &[proto::Node]) -> Vec<Problem> {
     let mut problems = Vec::new();
     if !raft_status.has_quorum() {
         let hint = "start a majority of the servers, and check their disks and the network between them";
         problems.push(Problem::new(ProblemCode::NoLeader, Subject::Cluster, "the cluster has no leader", hint));
     }
+    problems.extend(state.nodes().keys().filter_map(|node| suspension::of_host(state, seen, *node)));
     problems.extend(nodes.iter().filter(|node| !node.alive).map(|node| lost_host::problem(state, raft_status, node)));
     if let Some(problem) = redundancy::problem(servers(state, raft_status))
         && (raft_status.has_quorum() || !problem.is_error())
@@ -24,7 +30,10 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
         problems.push(problem);
     }
 
-    problems.extend(failover::frozen(state));
+    // At an outdated level, the missing leases freeze failover. The network is not at fault, and the raise ends that.
+    if seen.outdated_level.is_none() {
+        problems.extend(failover::frozen(state));
+    }
     problems.extend(super::shutdown::problem(state));
     problems.extend(nodes.iter().flat_map(|node| pending_transitions(state, node)));
     problems.extend(failover::unfenced(state, nodes));
@@ -38,13 +47,43 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
     problems.extend(secret::problems(state));
     problems.extend(maintenance::halted_reboots(state));
 
-    problems.extend(volumes::late_backups(state, server::now()));
+    problems.extend(volumes::late_backups(state, seen.now));
     problems.extend(volumes::kept(state));
     problems.extend(volumes::kept_files(state));
     problems.extend(volumes::unsaved_files(state));
-    problems.extend(super::stuck_tasks::problems(state, server::now()));
+    problems.extend(super::stuck_tasks::problems(state, seen.now));
     problems.extend(super::manifests::problems(state));
     problems
+}
+
+/// Returns the problems that the answering server has observed, and those in the hosts' reports.
+pub fn observed(state: &State, raft_status: &RaftStatus, seen: &Observations) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if raft_status.has_quorum() {
+        problems.extend(unconfirmed(seen.confirmation));
+    } else if let Some(text) = &seen.recovery_hint {
+        let ErrorText { message, hint } = ErrorText::parse(text);
+        problems.push(Problem::new(ProblemCode::QuorumLost, Subject::Cluster, message, hint.unwrap_or_default()));
+    }
+    problems.extend(upgrade::problem(state, seen));
+    problems.extend(raft_status.lagging.iter().filter_map(|node| lagging(state, seen, *node)));
+    problems.extend(unjoined::problems(state, seen.reports.listed_servers()));
+
+    let own_name = state.name_of(raft_status.node);
+    problems.extend(seen.port_faults.iter().map(|fault| port_fault(&own_name, fault)));
+    problems.extend(seen.reports.all().flat_map(|(_, report)| report.problems.iter().cloned()));
+    problems
+}
+
+fn unconfirmed(confirmation: Confirmation) -> Option<Problem> {
+    let Confirmation::TimedOut { is_disk_slow } = confirmation else { return None };
+    let hint = if is_disk_slow {
+        "the disk of the responding server is slow; run the command on another server"
+    } else {
+        "try again; if this persists, check the network and the disks of the servers"
+    };
+    let message = "no quorum confirmed this status in time, so it may be out of date";
+    Some(Problem::new(ProblemCode::StatusUnconfirmed, Subject::Cluster, message, hint))
 }
 
 fn servers(state: &State, raft_status: &RaftStatus) -> Servers {
@@ -88,30 +127,28 @@ fn removal_hint(state: &State, node: &proto::Node) -> String {
     }
 }
 
-/// Returns a problem for each server that is reachable but not following the leader.
-pub fn lagging(state: &State, nodes: &[NodeId], slow_disks: &[NodeId]) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    for node in nodes.iter().filter(|node| state.is_alive(**node)) {
-        let Some(Node { name, address, .. }) = state.nodes().get(node) else { continue };
-        let (detail, hint) = if slow_disks.contains(node) {
-            ("and its disk is slow".to_owned(), format!("check the disk of {name}"))
-        } else {
-            (
-                format!("which connects to it at {address}"),
-                format!(
-                    "if its address has changed, restart its agent; otherwise check its link to the leader, and see \
-                     `journalctl -u blixard` on {name}"
-                ),
-            )
-        };
-        let message = format!("server {name} is not following the leader, {detail}");
-        problems.push(Problem::new(ProblemCode::ServerLagging, Subject::Host(name.as_str()), message, hint));
-    }
-    problems
+/// Returns the problem of a server that is not following the leader, unless it is unreachable.
+fn lagging(state: &State, seen: &Observations, node: NodeId) -> Option<Problem> {
+    let Node { name, address, .. } = state.nodes().get(&node).filter(|_| seen.is_reachable(state, node))?;
+    let report = seen.reports.of_host(name);
+    let is_disk_slow = report.is_some_and(|report| report.problems_with(&[ProblemCode::DiskSlow]).next().is_some());
+    let (detail, hint) = if is_disk_slow {
+        ("and its disk is slow".to_owned(), format!("check the disk of {name}"))
+    } else {
+        (
+            format!("which connects to it at {address}"),
+            format!(
+                "if its address has changed, restart its agent; otherwise check its link to the leader, and see \
+                 `journalctl -u blixard` on {name}"
+            ),
+        )
+    };
+    let message = format!("server {name} is not following the leader, {detail}");
+    Some(Problem::new(ProblemCode::ServerLagging, Subject::Host(name.as_str()), message, hint))
 }
 
 /// Returns the problem for a port fault, as `host` has reported it.
-pub fn port_fault(host: &str, fault: &str) -> Problem {
+fn port_fault(host: &str, fault: &str) -> Problem {
     let hint = "free the port, or fix the setting or file; the agent retries automatically";
     Problem::new(ProblemCode::PortFault, Subject::Host(host), fault, hint)
 }

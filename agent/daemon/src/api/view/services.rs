@@ -3,13 +3,14 @@
 use blixard_core::state::{Rollout, State};
 use blixard_model::manifest::PublishedPort;
 use blixard_model::service::Backends;
-use blixard_model::types::VmName;
+use blixard_model::types::{InstanceId, VmName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 
+use super::observations::Observations;
 use super::{count, floating};
 
-pub fn all(state: &State) -> (Vec<proto::Service>, Vec<Problem>) {
+pub fn all(state: &State, seen: &Observations) -> (Vec<proto::Service>, Vec<Problem>) {
     let mut services = Vec::new();
     let mut problems: Vec<_> = floating::leftovers(state).collect();
     for (vm, service) in state.services() {
@@ -19,12 +20,13 @@ pub fn all(state: &State) -> (Vec<proto::Service>, Vec<Problem>) {
             Some((name, _)) if service.internal => format!("{vm}.{}", name.domain()),
             _ => String::new(),
         };
+        let ready = backends.ready().map(|replica| InstanceId { vm: vm.clone(), replica: replica.number });
         services.push(proto::Service {
             vm: vm.to_string(),
             address: backends.address.map_or_default(|ip| ip.to_string()),
             dns_name,
             ports: service.publish.iter().map(|port| published(state, *port)).collect(),
-            ready: backends.ready().map(|replica| format!("{vm}-{}", replica.number)).collect(),
+            ready: ready.filter(|id| seen.unrecorded(state, id).is_none()).map(|id| id.to_string()).collect(),
             replicas: count(backends.declared),
             keeps_client_address: service.keep_client_address,
             outbound_address: service.outbound_address.map_or_default(|ip| ip.to_string()),

@@ -1,24 +1,19 @@
 //! The second copy of an instance's volumes: its state, and what the instance waits for.
 
-use std::collections::BTreeMap;
-
-use blixard_cluster::server;
 use blixard_core::schedule::{Capacity, DisruptionBudgets, Shortfall, UnfitReason};
 use blixard_core::state::{Instance, State};
 use blixard_model::replication::{CopyState, Standby, VolumeHandover};
-use blixard_model::types::{InstanceId, NodeId, NodeName};
+use blixard_model::types::{InstanceId, NodeId};
 use blixard_proto::api::{self as proto, RelayStatus};
 use blixard_proto::state::{StandbyPurpose, SyncState};
 use blixard_sys::ErrorText;
 
 use super::maintenance::shortfall_text;
+use super::observations::Observations;
 
 mod problems;
 
 pub use problems::accept_command;
-
-/// What each host's relay has reported.
-pub type Relays = BTreeMap<NodeName, BTreeMap<InstanceId, RelayStatus>>;
 
 /// Returns why `node` could not run an instance if it had a copy of the volumes. A standby's reservation counts.
 pub fn target_obstacle(state: &State, capacity: &Capacity, id: &InstanceId, node: NodeId) -> Option<UnfitReason> {
@@ -36,29 +31,24 @@ pub fn targets(state: &State, capacity: &Capacity, id: &InstanceId) -> Vec<(Node
 pub(super) struct Copies<'a> {
     state: &'a State,
     capacity: &'a Capacity,
-    relays: &'a Relays,
+    seen: &'a Observations,
     id: &'a InstanceId,
     instance: &'a Instance,
     primary: NodeId,
 }
 
 impl<'a> Copies<'a> {
-    pub fn of(state: &'a State, capacity: &'a Capacity, relays: &'a Relays, id: &'a InstanceId) -> Option<Self> {
+    pub fn of(state: &'a State, capacity: &'a Capacity, seen: &'a Observations, id: &'a InstanceId) -> Option<Self> {
         let instance = state.instances().get(id)?;
-        Some(Self { state, capacity, relays, id, instance, primary: instance.volumes_on()? })
+        Some(Self { state, capacity, seen, id, instance, primary: instance.volumes_on()? })
     }
 
-    /// Adds the copy to an instance's view.
-    pub fn show(&self, shown: &mut proto::Instance) {
-        shown.volumes_host = self.state.name_of(self.primary);
-        shown.installing_copy = self.instance.incoming_copy().is_some();
-        shown.standby = self.instance.standby().map(|standby| self.standby(standby));
-        shown.previous_standby = self.state.previous_standby(self.id).map(|previous| self.standby(previous));
-        if let Some(reason) = self.wait()
-            && (shown.reason.is_empty() || self.instance.placement.is_none())
-        {
-            shown.reason = reason;
-        }
+    pub fn current_standby(&self) -> Option<proto::Standby> {
+        self.instance.standby().map(|standby| self.standby(standby))
+    }
+
+    pub fn previous_standby(&self) -> Option<proto::Standby> {
+        self.state.previous_standby(self.id).map(|previous| self.standby(previous))
     }
 
     fn standby(&self, standby: &Standby) -> proto::Standby {
@@ -89,11 +79,10 @@ impl<'a> Copies<'a> {
 
     /// Returns the report of a reachable node's relay.
     fn relay(&self, node: NodeId) -> Option<&'a RelayStatus> {
-        let member = self.state.nodes().get(&node)?;
-        if !self.state.is_alive(node) {
+        if !self.seen.is_reachable(self.state, node) {
             return None;
         }
-        self.relays.get(&member.name)?.get(self.id)
+        self.seen.reports.of_node(self.state, node)?.relays.get(self.id)
     }
 
     fn progress(&self) -> Option<proto::CopyProgress> {
@@ -121,11 +110,11 @@ impl<'a> Copies<'a> {
         let is_running = self.instance.placement.as_ref().is_some_and(|placement| !placement.stopping);
         let is_budgeted = matches!(standby.handover, Some(VolumeHandover::Move { force: false, .. }));
         let is_due = is_running && is_budgeted && standby.copy != CopyState::OutOfSync;
-        is_due.then(|| DisruptionBudgets::new(self.state, server::now().into()).check(self.id).err())?
+        is_due.then(|| DisruptionBudgets::new(self.state, self.seen.now.into()).check(self.id).err())?
     }
 
     /// Returns the instance's reason while it waits for a copy or for its installation.
-    fn wait(&self) -> Option<String> {
+    pub fn wait(&self) -> Option<String> {
         let Self { state, id, instance, primary, .. } = *self;
         if instance.incoming_copy().is_some() {
             return Some(format!("waiting for {} to install the copy of its volumes", state.name_of(primary)));

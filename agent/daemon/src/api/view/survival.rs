@@ -8,6 +8,7 @@ use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 
 use super::floating_moves;
+use super::observations::Observations;
 use super::unknowns::Unknowns;
 
 /// Maximum number of hosts that the notice names.
@@ -79,6 +80,18 @@ pub fn with_quorum(state: &State, voters: &Voters, survival: proto::Survival) ->
     }
     losses.sort_by(|one, other| one.node.cmp(&other.node));
     proto::Survival { losses, unknown }
+}
+
+/// Returns what makes every prediction of a failover void at present.
+pub fn caveats(seen: &Observations) -> Vec<String> {
+    let mut caveats = Vec::new();
+    if seen.lacks_quorum {
+        caveats.push("this host has no quorum, and nothing fails over without one".to_owned());
+    }
+    if seen.outdated_level.is_some() {
+        caveats.push("at this feature level, nothing fails over to an upgraded host, or while one leads".to_owned());
+    }
+    caveats
 }
 
 /// Returns a notice if something with automatic failover would find no host. A lost quorum has problems of its own.

@@ -1,14 +1,14 @@
 //! Describes suspensions: those in progress, whether an instance would be suspended, and repeated fencing.
 
-use std::collections::BTreeSet;
-
 use blixard_core::lease::uses_shared_storage;
 use blixard_core::state::{Instance, State};
 use blixard_model::fence::SuspensionPolicy;
 use blixard_model::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
-use blixard_proto::state::{InstanceState, LeaseState, copy_date};
+use blixard_proto::state::copy_date;
+
+use super::observations::{Observations, Unrecorded};
 
 /// Maximum number of instances that the problem names. The table of instances has all.
 const MAX_NAMED_INSTANCES: usize = 20;
@@ -33,36 +33,11 @@ pub fn problem(host: &str, suspension: &proto::Suspension) -> Problem {
     )
 }
 
-/// Shows the instances that `host` has suspended as such, unless the cluster has placed them elsewhere.
-pub fn show(host: &str, suspension: &proto::Suspension, reply: &mut proto::StatusReply) {
-    for node in reply.nodes.iter_mut().filter(|node| node.name == host && node.lease == LeaseState::Armed.to_string()) {
-        node.lease = LeaseState::Unarmed.to_string();
-    }
-    if suspension.is_killed {
-        return show_killed(host, suspension, reply);
-    }
-    let suspended: BTreeSet<&String> = suspension.instances.iter().collect();
-    for instance in reply.instances.iter_mut().filter(|one| one.node == host && suspended.contains(&one.name)) {
-        instance.state = InstanceState::Suspended.to_string();
-        instance.since = suspension.since;
-        instance.suspended_until = suspension.until;
-        instance.reason =
-            format!("{host} has no lease; killed at {} unless it is renewed", copy_date(suspension.until));
-    }
-    reply.add_problems([problem(host, suspension)]);
-}
-
-fn show_killed(host: &str, suspension: &proto::Suspension, reply: &mut proto::StatusReply) {
-    let mut has_killed = false;
-    for instance in reply.instances.iter_mut().filter(|one| one.node == host && one.failover == "automatic") {
-        if matches!(instance.state(), Some(InstanceState::Running | InstanceState::Unready | InstanceState::Paused)) {
-            instance.state = InstanceState::Stopped.to_string();
-            instance.since = 0;
-            instance.reason = format!("killed, because {host} has lost its lease");
-            has_killed = true;
-        }
-    }
-    reply.add_problems(has_killed.then(|| problem(host, suspension)));
+/// Returns the [`problem`] of a host that reports a suspension, or the kill of an instance that is still placed there.
+pub(super) fn of_host(state: &State, seen: &Observations, node: NodeId) -> Option<Problem> {
+    let suspension = seen.reports.of_node(state, node)?.suspension.as_ref()?;
+    let has_killed = state.placed_on(node).any(|id| seen.unrecorded(state, id) == Some(Unrecorded::Killed));
+    (has_killed || !suspension.is_killed).then(|| problem(&state.name_of(node), suspension))
 }
 
 /// Returns for how many seconds `node` suspends its automatic instances, or why it kills them at once.

@@ -1,29 +1,30 @@
 //! The cluster's next feature level, and the hosts that block it.
 
-use std::collections::BTreeSet;
-
-use blixard_cluster::server::{OutdatedLevel, TICK};
+use blixard_cluster::server::TICK;
 use blixard_core::state::State;
 use blixard_core::upgrade::PendingUpgrade;
 use blixard_model::format;
 use blixard_model::manifest::Manifest;
-use blixard_model::types::Timestamp;
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
-use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 
-/// What no prediction of a host's loss considers while the cluster's level is outdated.
-pub const NO_FAILOVER: &str = "at this feature level, nothing fails over to an upgraded host, or while one leads";
+use super::observations::Observations;
 
-/// Returns the progress towards the next feature level, as of `now`.
-pub fn upgrade(state: &State, outlook: &PendingUpgrade, now: Timestamp) -> proto::Upgrade {
+/// Returns the progress towards the next feature level.
+pub(super) fn upgrade(state: &State, seen: &Observations) -> Option<proto::Upgrade> {
+    let outlook = pending(state, seen)?;
     let tick_ms = u64::try_from(TICK.as_millis()).expect("a tick in milliseconds fits in u64");
-    proto::Upgrade {
+    Some(proto::Upgrade {
         level: outlook.level.0,
         waits_for: outlook.lacking.iter().map(|node| state.name_of(*node)).collect(),
-        rises_at: outlook.rises_in.map_or(0, |ticks| now.0.saturating_add(ticks.saturating_mul(tick_ms))),
-    }
+        rises_at: outlook.rises_in.map_or(0, |ticks| seen.now.0.saturating_add(ticks.saturating_mul(tick_ms))),
+    })
+}
+
+/// Returns the upgrade that has yet to happen. The leader withdraws it only some time after the level has been raised.
+fn pending<'a>(state: &State, seen: &'a Observations) -> Option<&'a PendingUpgrade> {
+    seen.upgrade.as_ref().filter(|outlook| state.level() < Some(outlook.level))
 }
 
 /// Returns the line of a plan whose manifest cannot be applied until agents are upgraded.
@@ -35,38 +36,14 @@ pub fn precondition(state: &State, outlook: &PendingUpgrade, manifest: &Manifest
     })
 }
 
-/// Returns the problem of a cluster whose level is too old for this agent.
-pub fn outdated_problem(outdated: &OutdatedLevel) -> Problem {
-    let text = outdated.to_string();
-    let ErrorText { message, hint } = ErrorText::parse(&text);
-    Problem::new(ProblemCode::UpgradeRequired, Subject::Cluster, message, hint.unwrap_or_default())
-}
-
-/// Corrects a status at an outdated level, at which the `upgraded` hosts report nothing and take no lease.
-pub fn show_unreported(upgraded: &BTreeSet<String>, reply: &mut proto::StatusReply) {
-    let mut unknown = BTreeSet::new();
-    for instance in reply.instances.iter_mut().filter(|instance| upgraded.contains(&instance.node)) {
-        if instance.state().is_some_and(|state| !state.has_exited() && state != InstanceState::Pending) {
-            instance.state = InstanceState::Unknown.to_string();
-            instance.since = 0;
-            instance.reason = format!("{} reports no states at the cluster's feature level", instance.node);
-            unknown.insert(instance.name.clone());
-        }
-    }
-    for service in &mut reply.services {
-        service.ready.retain(|replica| !unknown.contains(replica));
+/// Returns a problem if this agent waits for the cluster's level, or if manifests wait for the upgrade of agents.
+pub(super) fn problem(state: &State, seen: &Observations) -> Option<Problem> {
+    if let Some(outdated) = &seen.outdated_level {
+        let ErrorText { message, hint } = ErrorText::parse(&outdated.to_string());
+        return Some(Problem::new(ProblemCode::UpgradeRequired, Subject::Cluster, message, hint.unwrap_or_default()));
     }
 
-    // The missing leases freeze failover, but the network is not at fault, and the raise ends that.
-    let mut problems = std::mem::take(&mut reply.problem_details);
-    problems.retain(|problem| !problem.is(ProblemCode::FailoverFrozen));
-    reply.problems.clear();
-    reply.add_problems(problems);
-}
-
-/// Returns a problem if manifests are waiting for agent upgrades.
-pub fn problem(state: &State, outlook: &PendingUpgrade) -> Option<Problem> {
-    let PendingUpgrade { level, lacking, awaited_by, .. } = outlook;
+    let PendingUpgrade { level, lacking, awaited_by, .. } = pending(state, seen)?;
     if awaited_by.is_empty() || lacking.is_empty() {
         return None;
     }

@@ -1,6 +1,5 @@
 //! The volume view for `blixard vm volumes`.
 
-use blixard_cluster::server;
 use blixard_core::state::{Instance, State};
 use blixard_model::command::{MAX_KEPT_FILES, MAX_SAVED_BYTES, VolumeDirectory};
 use blixard_model::replication::Fate;
@@ -9,10 +8,12 @@ use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::VolumeState;
 
+use super::reports::HostReports;
+
 /// The time in which a host reports volumes that have moved there.
 const REPORT_DELAY_MS: u64 = 15_000;
 
-pub fn volumes(state: &State) -> Vec<proto::Volumes> {
+pub fn volumes(state: &State, reports: &HostReports, now: Timestamp) -> Vec<proto::Volumes> {
     let shown = state.directories().map(|(node, directory)| proto::Volumes {
         node: state.name_of(node),
         directory: directory.name.clone(),
@@ -22,11 +23,10 @@ pub fn volumes(state: &State) -> Vec<proto::Volumes> {
         backup_due: directory.backup_due.0,
         rollback_runner: rollback_runner(state, &directory.name).unwrap_or_default(),
         size_mib: directory.size_mib,
-        set_aside: None,
+        set_aside: reports.of_node(state, node).and_then(|report| report.set_aside.get(&directory.name).cloned()),
     });
     let mut shown: Vec<_> = shown.collect();
     shown.extend(state.nodes().keys().flat_map(|node| state.copies_on(*node).filter_map(|id| copy(state, *node, id))));
-    let now = server::now();
     let moved = state.instances().iter().filter_map(|(id, instance)| Some((id, new_host(instance, now)?)));
     shown.extend(moved.filter_map(|(id, node)| copy(state, node, id)));
     shown.sort_by(|one, other| (&one.directory, &one.node).cmp(&(&other.directory, &other.node)));
