@@ -32,7 +32,7 @@ macro_rules! asset {
 }
 
 /// The modules that the overview needs.
-pub(super) static PRELOADED: [Asset; 11] = [
+pub(super) static PRELOADED: [Asset; 12] = [
     asset!("cluster.js"),
     asset!("agent.js"),
     asset!("main.js"),
@@ -44,10 +44,12 @@ pub(super) static PRELOADED: [Asset; 11] = [
     asset!("health.js"),
     asset!("map.js"),
     asset!("overview.js"),
+    asset!("resource.js"),
 ];
 
 pub(super) static ON_DEMAND: [Asset; 25] = [
     asset!("action-dialog.js"),
+    asset!("action-requests.js"),
     asset!("actions.js"),
     asset!("busiest.js"),
     asset!("chart.js"),
@@ -64,7 +66,6 @@ pub(super) static ON_DEMAND: [Asset; 25] = [
     asset!("jobs.js"),
     asset!("log.js"),
     asset!("recovery.js"),
-    asset!("resource.js"),
     asset!("restore-points.js"),
     asset!("table.js"),
     asset!("tasks.js"),
