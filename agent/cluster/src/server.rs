@@ -48,6 +48,7 @@ mod partial_partition;
 mod prefetch;
 mod proposals;
 mod reads;
+mod route_reports;
 mod snapshot;
 mod ticker;
 mod volume_jobs;
@@ -94,11 +95,7 @@ pub struct ServerParts {
     /// How long all agents must support a newer feature level before it is raised, unless a command needs it sooner.
     pub level_raise_delay_ticks: u64,
     pub prefetcher: Prefetcher,
-    pub awaits_route: AwaitsRoute,
 }
-
-/// Tells whether a provider may still route a floating address to an emptied node. Only the hosts' reports show that.
-pub type AwaitsRoute = Box<dyn Fn(&Handle, NodeId) -> bool + Send + Sync>;
 
 /// Inputs shared by the server and worker event loops.
 pub struct CommonParts {
@@ -207,7 +204,6 @@ struct Server {
     reads: reads::Reads,
     lead: leader::LeaderState,
     prefetcher: Prefetcher,
-    awaits_route: AwaitsRoute,
     levels: feature_level::LevelTracker,
     followers: followers::Followers,
     liveness: Liveness,
@@ -255,7 +251,6 @@ impl Server {
             reads: reads::Reads::default(),
             lead: leader::LeaderState::new(parts.consistency_check_ticks),
             prefetcher: parts.prefetcher,
-            awaits_route: parts.awaits_route,
             levels: feature_level::LevelTracker::new(0),
             followers: followers::Followers::default(),
             liveness: Liveness::default(),
@@ -430,7 +425,9 @@ impl Server {
             self.driver.tick();
         }
         self.reads.tick(self.ticks);
-        self.expire(Instant::now());
+        let now = Instant::now();
+        self.expire(now);
+        self.wal_writer.probe_if_due(now);
         self.expire_offers();
         self.checkpoint_if_due();
     }

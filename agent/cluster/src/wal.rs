@@ -196,6 +196,15 @@ impl<D: WalDirectory> Wal<D> {
         self.attempt(|wal| wal.remove(kept))
     }
 
+    /// Tests the disk by writing the hard state again.
+    ///
+    /// # Errors
+    /// As [`LogStore::write`].
+    pub fn probe(&mut self) -> Result<(), WalError> {
+        let hard_state = self.hard_state.clone();
+        self.write(&[], Some(&hard_state))
+    }
+
     /// Removes the oldest segments one at a time, syncing after each, so that a crash leaves no gap.
     fn remove(&mut self, count: usize) -> Result<(), WalError> {
         for segment in self.closed.drain(..count) {

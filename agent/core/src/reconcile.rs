@@ -10,6 +10,7 @@ use crate::membership::is_working_server;
 use crate::schedule::maintenance::reboots::quorum_blocker;
 use crate::state::{Absence, MAX_DIRECTORIES, Placement, State, Task};
 
+pub mod disks;
 mod exits;
 mod health;
 mod held_updates;

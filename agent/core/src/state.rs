@@ -184,6 +184,7 @@ pub struct IdCounters {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts of a stored format")]
 pub struct Node {
     pub name: NodeName,
     pub address: Address,
@@ -230,6 +231,9 @@ pub struct Node {
     /// Assigned when the node first registers a tunnel.
     #[serde(default, with = "format::since_9")]
     pub slot: Option<HostSlot>,
+    /// Whether the node has reported that its disk does not complete writes. Nothing new is placed on it meanwhile.
+    #[serde(default, with = "format::since_12")]
+    pub is_disk_stalled: bool,
 }
 
 impl Node {

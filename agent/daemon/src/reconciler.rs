@@ -27,6 +27,7 @@ mod data_examination;
 pub mod failed_disks;
 mod firewalls;
 pub mod forced_stops;
+pub mod hung_disks;
 pub mod lease;
 pub mod liveness;
 mod manifest_number;

@@ -27,6 +27,7 @@ mod pause;
 mod prepare;
 pub mod ready;
 mod recorder;
+pub mod revocation;
 pub(crate) mod run;
 pub mod runner_check;
 mod shared_storage;
@@ -181,6 +182,7 @@ fn begin_run(
     }
 
     let runner = Runner::of(&unit.runner);
+    revocation::begin(run_dir, id).map_err(file_error(&id))?;
     run::begin(&run_dir.vm_run(id), unit.generation, &runner, has_run).map_err(file_error(&id))?;
     let terminal = Terminal::open(run_dir, &vm_unit(id, unit.failover), &runner);
     let (start, notifier) = prepare::prepare_vm(run_dir, installed, incoming)?;

@@ -127,6 +127,10 @@ impl RunDir {
     pub fn file_systems(&self) -> PathBuf {
         self.0.join("file-systems.json")
     }
+    /// Holds the newest generation of an instance that must never start. It stays until the host reboots.
+    pub fn revoked(&self, instance: &InstanceId) -> RunFile<Generation> {
+        RunFile::new(self.0.join("revoked").join(instance.to_string()))
+    }
     /// Holds the instances that are disconnected from the network, with the reason for each.
     pub fn taps(&self) -> PathBuf {
         self.0.join("taps.json")

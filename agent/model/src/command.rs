@@ -24,6 +24,7 @@ use crate::types::{
     NodeRole, Nonce, PublicKey, RotationStep, SecretIds, TaskId, Term, Timestamp, TokenId, UserName, VmName,
 };
 
+mod disk;
 mod host;
 mod maintenance;
 mod properties;
@@ -37,6 +38,7 @@ mod scheduling;
 mod task;
 mod user;
 
+pub use disk::{DISK_REPORTS_SINCE, DiskReport, HANG_TIMEOUT, IDLE_PROBE_INTERVAL, RecalledStart};
 pub use host::{MAX_HOST_ADDRESSES, NewNode, NodeInfo};
 pub use maintenance::{Downtime, ShutdownStep};
 pub use reply::{CommandResponse, ManifestReply, Reply};
@@ -458,6 +460,11 @@ pub enum Command {
         instance: InstanceId,
         generation: Generation,
         report: Box<HoldReport>,
+    },
+    /// Reports whether a node's disk completes its writes.
+    ReportDisk {
+        node: NodeId,
+        report: DiskReport,
     },
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]

@@ -12,7 +12,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{MAX_MESSAGE_CHARS, Reply};
+use crate::command::{DISK_REPORTS_SINCE, MAX_MESSAGE_CHARS, Reply};
 use crate::format::{MinLevel, VALUES_SINCE};
 use crate::manifest::Violation;
 use crate::runner_history::RUNNER_HISTORY_SINCE;
@@ -178,6 +178,7 @@ pub enum Refusal {
     Migration { instance: InstanceId, why: MigrationRefusal },
     AntiAffinity { instance: InstanceId, other: InstanceId, node: NodeRef },
     UpdateGoesBack { vm: VmName },
+    DiskStalled { node: NodeName },
 }
 
 /// A node's id, and its name if the node is a member.
@@ -225,6 +226,7 @@ impl MinLevel for Refusal {
     fn since(&self) -> Level {
         match self {
             Self::UpdateGoesBack { .. } => RUNNER_HISTORY_SINCE,
+            Self::DiskStalled { .. } => DISK_REPORTS_SINCE,
             _ => VALUES_SINCE,
         }
     }

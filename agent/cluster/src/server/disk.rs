@@ -18,6 +18,7 @@
 //!   from the WAL.
 //! * A failed write stops the node. It is not retried, because the disk's contents are then unknown. The daemon's
 //!   `degraded` module describes what happens next.
+//! * An idle WAL is probed, because heartbeats need no disk, and so would hide one that has failed or hangs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use std::time::Instant;
 
 use blixard_core::driver::{Checkpoint, CommitOnDisk, Durable, WalWrite};
 use blixard_core::state::{RowChange, StateTable};
+use blixard_model::command::IDLE_PROBE_INTERVAL;
 use blixard_sys::background;
 use tokio::sync::watch;
 
@@ -45,10 +47,13 @@ pub(super) struct WalWriter {
     /// First index that the WAL must retain.
     release_before: u64,
     thread: Sender<WalJob>,
+    /// When the last sync began.
+    synced_at: Instant,
 }
 
 struct WalJob {
     wal: Wal,
+    /// Empty for a probe.
     writes: Vec<WalWrite>,
     release_before: u64,
 }
@@ -64,11 +69,14 @@ impl WalWriter {
         let (thread, jobs) = channel::<WalJob>();
         let work = move || {
             for WalJob { mut wal, writes, release_before } in jobs {
-                let needs_sync = writes.iter().any(WalWrite::needs_sync);
+                let is_probe = writes.is_empty();
+                let needs_sync = is_probe || writes.iter().any(WalWrite::needs_sync);
                 if needs_sync {
                     latency.send_modify(|latency| latency.syncs.begin(Instant::now()));
                 }
-                let result = wal.release_before(release_before).and_then(|()| WalWrite::write_all(writes, &mut wal));
+                let result = wal.release_before(release_before).and_then(|()| {
+                    if is_probe { wal.probe().map(|()| None) } else { WalWrite::write_all(writes, &mut wal) }
+                });
                 if needs_sync {
                     latency.send_modify(|latency| latency.syncs.finish(Instant::now()));
                 }
@@ -79,7 +87,7 @@ impl WalWriter {
             }
         };
         std::thread::Builder::new().name("log".to_owned()).spawn(work).expect(SPAWN_SUCCEEDS);
-        Self { wal: Some(wal), queue: Vec::new(), release_before: 0, thread }
+        Self { wal: Some(wal), queue: Vec::new(), release_before: 0, thread, synced_at: Instant::now() }
     }
 
     pub(super) fn add(&mut self, write: WalWrite) {
@@ -97,13 +105,27 @@ impl WalWriter {
 
     /// Hands the queued writes to the WAL thread, unless it is busy.
     pub(super) fn write(&mut self) {
-        if !self.queue.is_empty()
-            && let Some(wal) = self.wal.take()
-        {
-            let writes = std::mem::take(&mut self.queue);
-            let release_before = std::mem::take(&mut self.release_before);
-            self.thread.send(WalJob { wal, writes, release_before }).expect("the WAL thread is running");
+        if !self.queue.is_empty() {
+            self.send_job();
         }
+    }
+
+    /// Probes the WAL if nothing has been synced for a while.
+    pub(super) fn probe_if_due(&mut self, now: Instant) {
+        if self.is_idle() && now >= self.synced_at + IDLE_PROBE_INTERVAL {
+            self.synced_at = now;
+            self.send_job();
+        }
+    }
+
+    fn send_job(&mut self) {
+        let Some(wal) = self.wal.take() else { return };
+        let writes = std::mem::take(&mut self.queue);
+        if writes.iter().any(WalWrite::needs_sync) {
+            self.synced_at = Instant::now();
+        }
+        let release_before = std::mem::take(&mut self.release_before);
+        self.thread.send(WalJob { wal, writes, release_before }).expect("the WAL thread is running");
     }
 
     /// Takes the WAL back after a write.
@@ -251,3 +273,27 @@ impl Checkpointer {
 }
 
 const SPAWN_SUCCEEDS: &str = "a thread can be spawned at startup";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_wal_is_synced_once_per_interval() {
+        let dir = tempfile::tempdir().unwrap();
+        let (inbox, mut inputs) = tokio::sync::mpsc::channel(1);
+        let latency = watch::Sender::<Latency>::default();
+        let start = Instant::now();
+        let mut writer = WalWriter::new(Wal::open(dir.path()).unwrap().0, inbox, latency.clone());
+        let due = Instant::now() + IDLE_PROBE_INTERVAL;
+
+        for (now, syncs) in [(start, 0), (due, 1), (due + IDLE_PROBE_INTERVAL / 2, 1), (due + IDLE_PROBE_INTERVAL, 2)] {
+            writer.probe_if_due(now);
+            if !writer.is_idle() {
+                let Some(Input::WalWritten(written)) = inputs.blocking_recv() else { panic!() };
+                assert!(writer.finish_write(*written).unwrap().is_none(), "a probe acknowledges nothing");
+            }
+            assert_eq!(latency.borrow().syncs.count, syncs);
+        }
+    }
+}

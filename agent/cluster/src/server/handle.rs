@@ -5,6 +5,8 @@ use std::sync::atomic::AtomicU64;
 
 use blixard_core::driver::{LogPosition, Message};
 use blixard_core::lease::margin::Margins;
+use blixard_core::reconcile::disks::STALL_TIMEOUT;
+use blixard_core::schedule::maintenance::routes::RouteReports;
 use blixard_core::state::State;
 use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
 use blixard_model::types::{Level, NodeId, RaftId};
@@ -44,6 +46,7 @@ pub struct Handle {
     /// The index that each other server had acknowledged at this node's last check as the leader.
     pub(super) acknowledged: watch::Sender<Vec<(NodeId, u64)>>,
     pub(super) volume_jobs: watch::Sender<VolumeJobs>,
+    pub(super) route_reports: watch::Sender<RouteReports>,
     margins: watch::Sender<Margins>,
     latency: watch::Sender<Latency>,
     is_stopping: watch::Sender<bool>,
@@ -78,6 +81,7 @@ impl Handle {
             outlook: watch::Sender::default(),
             acknowledged: watch::Sender::default(),
             volume_jobs: watch::Sender::default(),
+            route_reports: watch::Sender::default(),
             margins: watch::Sender::default(),
             latency: watch::Sender::default(),
             is_stopping: watch::Sender::default(),
@@ -133,14 +137,20 @@ impl Handle {
     /// Waits until this node has applied everything acknowledged anywhere before the call (Raft's `ReadIndex`).
     ///
     /// # Errors
-    /// `NotConfirmed` after [`PROPOSAL_TIMEOUT`] without a quorum.
+    /// `NotConfirmed` after [`PROPOSAL_TIMEOUT`] without a quorum, or `DiskStalled`.
     pub async fn barrier(&self) -> Result<(), ProposeError> {
         let deadline = (Instant::now() + PROPOSAL_TIMEOUT).into_std();
         let confirmed = self.request(|answer| Input::Barrier(Waiter { deadline, answer })).await?;
-        confirmed.map_err(|_| ProposeError::NotConfirmed {
-            seconds: PROPOSAL_TIMEOUT.as_secs(),
-            way_out: self.recovery_hint(),
-        })
+        confirmed.map_err(|_| self.unconfirmed_read())
+    }
+
+    /// Returns why a read has timed out. A server applies only the entries that it has written.
+    fn unconfirmed_read(&self) -> ProposeError {
+        let pending = self.latency.borrow().syncs.pending(std::time::Instant::now());
+        if pending >= STALL_TIMEOUT && self.leaders.borrow().is_some() {
+            return ProposeError::DiskStalled { seconds: pending.as_secs() };
+        }
+        ProposeError::NotConfirmed { seconds: PROPOSAL_TIMEOUT.as_secs(), way_out: self.recovery_hint() }
     }
 
     /// Waits until the state contains the cluster: immediately after a restart, shortly after bootstrap or join.

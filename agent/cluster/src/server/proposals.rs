@@ -43,6 +43,11 @@ pub enum ProposeError {
         hint_suffix(way_out.as_deref())
     )]
     NotConfirmed { seconds: u64, way_out: Option<String> },
+    #[error(
+        "cannot read the current state: the disk of this host has not completed a write for {seconds} s\nhint: run the \
+         command on another server, and look for disk errors in `journalctl -k` here"
+    )]
+    DiskStalled { seconds: u64 },
     #[error("the command is too large: {bytes} bytes, but a log entry is limited to {max}", max = command::MAX_BYTES)]
     TooLarge { bytes: usize },
     #[error(transparent)]

@@ -65,6 +65,19 @@ fn written_entries_survive_reopening() {
 }
 
 #[test]
+fn a_probe_writes_to_the_disk_and_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    three_segments(dir.path());
+    let before = reopened(dir.path());
+    let (mut log, _) = Wal::open(dir.path()).unwrap();
+    let unprobed = std::fs::read(segment(dir.path(), 3)).unwrap();
+    log.probe().unwrap();
+    assert_ne!(std::fs::read(segment(dir.path(), 3)).unwrap(), unprobed);
+    drop(log);
+    assert_eq!(reopened(dir.path()), before);
+}
+
+#[test]
 fn a_restart_forgets_all_entries_and_keeps_the_hard_state() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());

@@ -50,6 +50,7 @@ impl State {
             | Command::SetAvailability { node, .. }
             | Command::RemoveNode { node, .. }
             | Command::ConfirmDead { node, .. }
+            | Command::ReportDisk { node, .. }
             | Command::Arm { node, .. }
             | Command::Fence { node, .. } => self.is_host_expensive(*node),
             _ => false,

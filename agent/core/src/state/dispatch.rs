@@ -85,6 +85,7 @@ impl State {
             Command::ReportHold { node, instance, generation, report } => {
                 self.report_hold(*node, instance, *generation, report, at)
             }
+            Command::ReportDisk { node, report } => self.report_disk(*node, report, at),
             Command::StepRollout { vm, began, step } => self.step_rollout(vm, *began, step, at),
             Command::ControlRollout { vm, back: true } => self.roll_back(vm, at),
             Command::ControlRollout { vm, back: false } => self.resume_rollout(vm, at),

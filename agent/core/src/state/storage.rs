@@ -2,6 +2,7 @@
 
 pub(super) mod disk_ledger;
 mod failed_disks;
+mod hung_disks;
 mod newer_volumes;
 mod previous_standby;
 mod saved_files;

@@ -1,7 +1,7 @@
 //! Golden encoding of level 12: root volumes, advisory checks, held updates, and saved files that outlive their instance.
 
 use blixard_model::author::{Author, Revision};
-use blixard_model::command::{AuditAction, RequestIdentity, User};
+use blixard_model::command::{AuditAction, DiskReport, RequestIdentity, User};
 use blixard_model::command::{CheckFinding, Command, InstancePhase, LogEntry, ManifestOrigin, SavedFiles, VmReport};
 use blixard_model::format::{encode_row, level_of};
 use blixard_model::manifest::{Manifest, VmSpec};
@@ -91,6 +91,18 @@ fn hold(name: &str) -> LogEntry {
     entry(Command::ReportHold { node: NODE, instance: id(name), generation: Generation(1), report: Box::new(report) })
 }
 
+/// Returns entries that recall a start from a node whose disk hangs.
+fn recalled() -> Vec<LogEntry> {
+    let hang = Command::ReportDisk { node: NODE, report: DiskReport::Hanging { launched: [id("web-0")].into() } };
+    let request = Some(RequestIdentity::new(ClientId(13), 1, 0, 1000));
+    let place = entry(Command::Place { instance: id("new-0"), node: NODE, generation: Generation(2) });
+    vec![
+        apply(&[("new", plain("new")), ("web", plain("web2"))]),
+        LogEntry { decided_in: Some(TERM), ..place },
+        LogEntry { request, ..entry(hang) },
+    ]
+}
+
 #[test]
 fn level_12_encoding_is_stable() {
     let db = VmSpec { root_volume: true, disk_mib: 1, ..checked("db") };
@@ -114,7 +126,8 @@ fn level_12_encoding_is_stable() {
     let is_setup = |entry: &LogEntry| {
         matches!(entry.command, Command::Bootstrap { .. } | Command::RegisterNode { node: NODE, .. })
     };
-    let entries: Vec<_> = samples().into_iter().filter(is_setup).take(2).chain(added).chain(authored()).collect();
+    let entries: Vec<_> =
+        samples().into_iter().filter(is_setup).take(2).chain(added).chain(authored()).chain(recalled()).collect();
     assert_golden_encoding(include_str!("golden/12.txt"), Level(12), 1, &entries);
 }
 

@@ -146,6 +146,7 @@ fn samples() -> Vec<Refusal> {
         Refusal::Migration { instance: parse("db-1"), why: MigrationRefusal::InProgress },
         Refusal::AntiAffinity { instance: parse("web-1"), other: parse("db-1"), node: beta() },
         Refusal::UpdateGoesBack { vm: parse("db") },
+        Refusal::DiskStalled { node: parse("beta") },
     ]
 }
 

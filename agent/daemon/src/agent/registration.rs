@@ -76,6 +76,9 @@ pub fn start_reconciler<U: HostUnits, F>(
     let pulse = Pulse::default();
     let report = host_report::observe(handle, &units, config, api, monitors.routes.clone(), problems, tasks);
     tasks.spawn_on(report.send(pulse.clone()), host.lease_thread.runtime());
+    let data_dir = config.node.data_dir.clone();
+    let hung_disks = reconciler::hung_disks::run(handle.clone(), run_dir.clone(), data_dir, lease.held.clone());
+    tasks.spawn_on(hung_disks, host.lease_thread.runtime());
     tasks.spawn(usage::record(handle.clone(), config.clone()));
     tasks.spawn(reconciler::shutdown::run(handle.clone(), Arc::clone(&units), run_dir.clone(), boot));
 
@@ -88,7 +91,7 @@ pub fn start_reconciler<U: HostUnits, F>(
         liveness,
         relay: RelayLink::new(handle.clone(), run_dir.clone(), VolumeDir::new(&config.node.data_dir), boot),
         reboot: Reboot::new(JobDir::new(&run_dir)),
-        route_check: RouteCheck::new(api, monitors.routes),
+        route_check: RouteCheck::new(config.name().clone(), api, monitors.routes),
         directory: monitors.directory,
         pulse,
     };
@@ -135,7 +138,6 @@ async fn register_and_reconcile<U: HostUnits>(
         handle.clone(),
         Arc::clone(&units),
         registrar.run_dir.clone(),
-        VolumeDir::new(&registrar.config.node.data_dir),
         parts.forced_stops.clone(),
     );
     let registering = registrar.keep_current(accepted);

@@ -4,8 +4,8 @@
 //!
 //! * `servers` has the connections to other hosts and the node's event loop. It decodes, steps and responds to a
 //!   message without a wake-up of another thread, which would cost more than the work itself.
-//! * `lease` renews the lease, feeds systemd's watchdog and sends the host report. All three need `servers`, so they stop
-//!   if the event loop hangs.
+//! * `lease` renews the lease, feeds systemd's watchdog, and sends the reports about the host and its disk. All need
+//!   `servers`, so they stop if the event loop hangs.
 
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;

@@ -1,18 +1,16 @@
-//! Has this host's disks probed, and takes the VMs that have a copy elsewhere off those that fail.
+//! Takes the VMs that have a copy elsewhere off the disks that fail. [`super::hung_disks`] has them probed.
 //!
 //! Nothing here touches those disks, because any access may block forever.
 
-use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_core::state::State;
-use blixard_host::guest_monitor::file_systems::{FileSystems, PROBE_INTERVAL};
-use blixard_host::guest_monitor::{self, GuestFaults};
+use blixard_host::guest_monitor::GuestFaults;
+use blixard_host::guest_monitor::file_systems::FileSystems;
 use blixard_host::run_dir::RunDir;
 use blixard_host::systemd::HostUnits;
-use blixard_host::volumes::{VolumeDir, mounts};
 use blixard_model::command::{AuditAction, Command};
 use blixard_model::refusal::RefusalReason;
 use blixard_model::types::{InstanceId, NodeId};
@@ -24,21 +22,14 @@ use super::forced_stops::ForcedStops;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the agent stops.
-pub async fn run<U: HostUnits>(handle: Handle, units: Arc<U>, run_dir: RunDir, volumes: VolumeDir, stops: ForcedStops) {
-    let resolved = tokio::task::spawn_blocking(move || mounts::resolve(volumes.root())).await;
-    let Ok(root) = resolved else { return };
+pub async fn run<U: HostUnits>(handle: Handle, units: Arc<U>, run_dir: RunDir, stops: ForcedStops) {
     let node = handle.node();
-    let mut probes = Probes::default();
 
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let Ok(DiskUse { has_volumes, replicated }) = handle.read(|state, _| DiskUse::of(state, node)) else { return };
+        let Ok(replicated) = handle.read(|state, _| state.copies_on(node).cloned().collect::<Vec<_>>()) else { return };
 
         let file_systems = FileSystems::read(&run_dir);
-        if has_volumes || file_systems.has_fault() {
-            probes.request_if_due(&run_dir, &root);
-        }
-
         for id in &replicated {
             let error = GuestFaults::read(&run_dir, id).error;
             let has_failed = file_systems.of(id).is_failed();
@@ -56,49 +47,6 @@ pub async fn run<U: HostUnits>(handle: Handle, units: Arc<U>, run_dir: RunDir, v
                 }
             }
         }
-    }
-}
-
-/// What the cluster keeps on one host's disks.
-struct DiskUse {
-    has_volumes: bool,
-    /// The instances that have a standby copy, and whose volumes or copy are on the host.
-    replicated: Vec<InstanceId>,
-}
-
-impl DiskUse {
-    fn of(state: &State, node: NodeId) -> Self {
-        let replicated: Vec<_> = state.copies_on(node).cloned().collect();
-        // Placements count too, because a new VM's disk may fail before its volumes are reported.
-        let mut placements = state.placed_on(node).filter_map(|id| state.placement(id));
-        let needs_disk = placements.any(|placement| placement.request.disk_mib > 0);
-        let has_volumes = needs_disk || !replicated.is_empty() || !state.directories_on(node).is_empty();
-        Self { has_volumes, replicated }
-    }
-}
-
-/// The requests to probe this host's disks.
-#[derive(Default)]
-struct Probes {
-    requested_at: Option<Instant>,
-    /// Whether the last request has failed. Only the first failure in a row is logged.
-    is_failing: bool,
-}
-
-impl Probes {
-    fn request_if_due(&mut self, run_dir: &RunDir, root: &Path) {
-        if self.requested_at.is_some_and(|at| at.elapsed() < PROBE_INTERVAL) {
-            return;
-        }
-        self.requested_at = Some(Instant::now());
-
-        let requested = guest_monitor::request_probes(run_dir, root);
-        if let Err(error) = &requested
-            && !self.is_failing
-        {
-            tracing::warn!(%error, "cannot have the disks probed; see blixard-disk-watch.socket");
-        }
-        self.is_failing = requested.is_err();
     }
 }
 

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use blixard_model::command::{HANG_TIMEOUT, IDLE_PROBE_INTERVAL};
 use blixard_model::types::InstanceId;
 use serde::{Deserialize, Serialize};
 
@@ -17,14 +18,14 @@ use crate::files::probe::{Condition, probe};
 use crate::run_dir::{self, RunDir};
 use crate::volumes::mounts::mounted_instances;
 
-/// The interval at which the agent requests probes.
+/// The interval at which the agent requests probes of a disk that is in use.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// A file system hangs once its probe has taken this long.
-pub const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 /// A file system with less free space is full. ext4 still accepts single pages after larger writes have failed.
 const SPARE_BYTES: u64 = 1 << 20;
 /// The results are dropped after this long without a request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
+const RESULT_TIMEOUT: Duration = Duration::from_secs(25);
+/// The service stays between the probes of an idle disk, because each of its starts would write to the journal.
+const IDLE_TIMEOUT: Duration = IDLE_PROBE_INTERVAL.saturating_add(PROBE_INTERVAL);
 
 /// The results of the last probes. The file exists only while one has found a fault.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -96,7 +97,7 @@ impl Prober {
         // An instance's own file system may be just large enough for its images.
         let spare_bytes = if mount.is_none() { SPARE_BYTES } else { 0 };
         if let std::collections::btree_map::Entry::Vacant(entry) = self.probes.entry(mount) {
-            entry.insert((thread::Builder::new().spawn(move || probe(&directory, spare_bytes))?, now));
+            entry.insert((thread::Builder::new().spawn(move || probe(existing(&directory), spare_bytes))?, now));
         }
         Ok(())
     }
@@ -118,7 +119,7 @@ impl Prober {
             self.probes.insert(mount, (thread, began));
         }
         // The agent must not act on an old result when it returns.
-        if self.requested_at.is_some() && self.is_idle(now) {
+        if self.probes.is_empty() && self.requested_at.is_some_and(|at| now >= at + RESULT_TIMEOUT) {
             self.found = FileSystems::default();
         }
         let published = FileSystems::read(&self.run_dir);
@@ -132,4 +133,10 @@ impl Prober {
         }
         notify_agent();
     }
+}
+
+/// Returns `directory`, or the one in which it would be created. A host has no `vms/` before its first VM.
+fn existing(directory: &Path) -> &Path {
+    let is_missing = matches!(directory.try_exists(), Ok(false));
+    directory.parent().filter(|_| is_missing).unwrap_or(directory)
 }

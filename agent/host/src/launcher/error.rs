@@ -42,6 +42,8 @@ pub enum RefusedStart {
     DiskFailed { name: String, cause: String },
     #[error("cannot start {name}: another release has used its data on the shared storage\nhint: see `blixard status`")]
     EarlierRunner { name: String },
+    #[error("cannot start {name}: the cluster has recalled this start, because the disk hung")]
+    Revoked { name: String },
     #[error("cannot start {name}: its live migration is not decided yet")]
     Migrating { name: String },
     #[error("not restarting {name}: its last run ended with {}, and its restart policy is {policy:?}", last.exit)]

@@ -14,7 +14,7 @@ use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use super::error::{LauncherError, RefusedStart};
 use super::migration::Reception;
 use super::ready::StartNotifier;
-use super::{Start, data_dir_of, devices, file_error, shared_storage, workdir};
+use super::{Start, data_dir_of, devices, file_error, revocation, shared_storage, workdir};
 use crate::account::{self, AccountError, AccountIds};
 use crate::confinement::{Confinement, Gap, GapRecord};
 use crate::files::fd_link;
@@ -52,6 +52,8 @@ pub(super) fn prepare_vm(
     if !noted_images.is_empty() {
         workdir::check_disk(installed, &launch.ids)?;
     }
+    // The steps above may have waited for a disk that hung, and the instance may have been placed elsewhere meanwhile.
+    revocation::commit(run_dir, instance, unit.generation)?;
     let mut view = launch.plan_view(incoming.as_ref())?;
 
     // This can put the copy out of sync, so it follows the checks: if the volumes are missing or have failed, the

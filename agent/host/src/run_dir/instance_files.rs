@@ -75,6 +75,8 @@ instance_files! {
     /// The `EnvironmentFile=` of the unit that shares directories.
     vm_directory_shares: Raw = "directory-shares", Explicit;
 
+    /// Exists until the launcher has passed its last check for a revoked start.
+    vm_revocable: () = "revocable", Hypervisor;
     /// Exists while the VM is paused by a user.
     vm_paused: () = "paused", Hypervisor, migrates as 4;
     /// Exists while the VM is paused for a backup or snapshot.
@@ -197,7 +199,8 @@ mod tests {
     fn files_keep_their_released_names_and_lifetimes() {
         assert_eq!(
             removed_by(|run_dir, db| run_dir.expire(db, FileLifetime::Hypervisor)),
-            "awaits-mirror backup-hold clock-behind disk-error disk-full disk-io gaps image-faults paused powered-off thaw"
+            "awaits-mirror backup-hold clock-behind disk-error disk-full disk-io gaps image-faults paused powered-off \
+             revocable thaw"
         );
         assert_eq!(
             removed_by(|run_dir, db| run_dir.expire(db, FileLifetime::Boot)),
@@ -206,7 +209,7 @@ mod tests {
         assert_eq!(
             removed_by(RunDir::end_placement),
             "addresses alive awaits-mirror backup-hold booted cleaned clock-behind control-lock disk-error disk-full \
-             disk-io ends failing gaps hold image-faults login opened paused powered-off readiness \
+             disk-io ends failing gaps hold image-faults login opened paused powered-off readiness revocable \
              shared-history switch thaw"
         );
     }

@@ -133,7 +133,8 @@ pub fn resolve(path: &Path) -> PathBuf {
     path.ancestors().find_map(resolved).unwrap_or_else(|| path.clone()).components().collect()
 }
 
-fn device(path: &Path) -> Option<u64> {
+/// Returns the device of the file system with the directory `path`, if that exists.
+pub fn device(path: &Path) -> Option<u64> {
     // The final dot triggers an automount.
     fs::metadata(path.join(".")).ok().map(|found| found.dev())
 }

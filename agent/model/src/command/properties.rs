@@ -1,7 +1,7 @@
 //! The properties of each command: its feature level, and who may propose it.
 
 use super::{Command, ManifestOrigin};
-use crate::command::{KEPT_FILES_SINCE, MANIFEST_PARTS_SINCE, RULES_SINCE};
+use crate::command::{DISK_REPORTS_SINCE, KEPT_FILES_SINCE, MANIFEST_PARTS_SINCE, RULES_SINCE};
 use crate::runner_history::RUNNER_HISTORY_SINCE;
 use crate::types::{Level, NodeId};
 use crate::{migration, network, replication};
@@ -83,6 +83,7 @@ impl Command {
             Self::DecideFloating { .. } => network::SINCE,
             Self::DeleteSavedFiles { .. } => KEPT_FILES_SINCE,
             Self::ReportHold { .. } => RUNNER_HISTORY_SINCE,
+            Self::ReportDisk { .. } => DISK_REPORTS_SINCE,
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
@@ -102,6 +103,7 @@ impl Command {
             | Self::ReportMigration { node, .. }
             | Self::ReportSuspension { node, .. }
             | Self::ReportHold { node, .. }
+            | Self::ReportDisk { node, .. }
             | Self::SaveFiles { node, .. }
             | Self::StateHash { node, .. }
             | Self::ReturnNode { node }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::RecalledStart;
 use crate::format::{self, MinLevel};
 use crate::refusal::{Refusal, RefusalReason};
 use crate::types::{Hash, Level, NodeId, RaftId, TaskId, Timestamp};
@@ -34,6 +35,8 @@ pub enum Reply {
     Refusal(#[serde(serialize_with = "format::serialize_with_min_level")] Box<Refusal>),
     /// The positions of the listed parts of a manifest that must be uploaded.
     MissingParts(Vec<usize>),
+    /// The starts that a host with a hanging disk should give up. From feature level 12 on.
+    Recalled(Vec<RecalledStart>),
 }
 
 impl Reply {

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::author::Author;
 use crate::command::{
-    Command, Downtime, LogEntry, ManifestOrigin, NodeInfo, ShutdownStep, TaskReport, TaskSpec, VmReport,
+    Command, DiskReport, Downtime, LogEntry, ManifestOrigin, NodeInfo, ShutdownStep, TaskReport, TaskSpec, VmReport,
 };
 use crate::format;
 use crate::migration::MigrationReport;
@@ -67,6 +67,9 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         Command::Report { vms, tasks, .. } => check_report(vms, tasks),
         Command::ReportHold { report, .. } => {
             MANIFEST_PART.check("the report of a hold", format::encode_row(report).len())
+        }
+        Command::ReportDisk { report: DiskReport::Hanging { launched }, .. } => {
+            REPORTED.check("the launched instances", launched.len())
         }
         Command::ReportVolumes { directories, .. } => {
             REPORTED.check("the volume directories", directories.len())?;
@@ -130,6 +133,7 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         | Command::AcceptDowntime { .. }
         | Command::DecideStandby { .. }
         | Command::ReportCopy { .. }
+        | Command::ReportDisk { .. }
         | Command::MoveVolumes { .. }
         | Command::AcceptCopy { .. }
         | Command::DrainVolumes { .. }

@@ -85,6 +85,7 @@ impl Refusal {
             Self::VolumesElsewhere { .. } => "volumes-elsewhere",
             Self::NodeAbsent { .. } => "node-absent",
             Self::NodeUnschedulable { .. } => "node-unschedulable",
+            Self::DiskStalled { .. } => "disk-stalled",
             Self::NodeNotRegistered { .. } => "node-not-registered",
             Self::NodeLeaving { .. } => "node-leaving",
             Self::NodeUnreachable { .. } => "node-unreachable",

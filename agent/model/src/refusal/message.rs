@@ -145,6 +145,7 @@ impl Refusal {
             Self::VolumesElsewhere { instance, node } => format!("the volumes of {instance} are on host {node}"),
             Self::NodeAbsent { node } => format!("the VMs on host {node} are unknown since the cluster was recovered"),
             Self::NodeUnschedulable { node, availability } => format!("host {node} is {availability}"),
+            Self::DiskStalled { node } => format!("the disk of host {node} has stalled"),
             Self::NodeNotRegistered { node } => format!("host {node} has not registered"),
             Self::NodeLeaving { node } => format!("host {node} is being removed"),
             Self::NodeUnreachable { node } => format!("host {node} is unreachable"),
@@ -312,6 +313,7 @@ impl Refusal {
                 format!("wait until {node} has rebooted")
             }
             Self::NodeUnschedulable { node, .. } => format!("run `blixard node uncordon {node}`"),
+            Self::DiskStalled { node } => format!("try again, or look for disk errors in `journalctl -k` on {node}"),
             Self::NoFreeAddress { .. } => "extend the network's address range".to_owned(),
             Self::MoveNotPlaced { instance } => format!("run `blixard explain {}` to see why", instance.vm),
             Self::MoveWithoutLease { .. } => "wait until `blixard status` shows a lease for the host".to_owned(),

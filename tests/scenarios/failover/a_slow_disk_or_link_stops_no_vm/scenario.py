@@ -1,4 +1,5 @@
-"""VMs keep running with a stalled disk, slow or cut links, and restarts on slow disks. The status names the cause."""
+"""VMs keep running with a stalled disk, slow or cut links, and restarts on slow disks. The status names the cause.
+A VM that has yet to start leaves a disk that hangs."""
 
 import re
 
@@ -8,10 +9,14 @@ from power import DATA_DIR, Disk
 servers = [alpha, beta, gamma]
 
 
-def create_on(host, name):
-    runner = add_stand_in_runner(host, name, "qemu", "exec sleep infinity", "kill $MAINPID")
+def create(hosts, name, options):
+    (runner,) = {add_stand_in_runner(host, name, "qemu", "exec sleep infinity", "kill $MAINPID") for host in hosts}
     size = "--vcpus 1 --memory 16 --memory-overhead 16 --no-kvm"
-    host.succeed(f"blixard vm create {name} --runner {runner} {size} --failover automatic")
+    hosts[0].succeed(f"blixard vm create {name} --runner {runner} {size} {options}")
+
+
+def create_on(host, name):
+    create([host], name, "--failover automatic")
     host.wait_until_succeeds(f"systemctl is-active blixard-auto@{name}-0", timeout=MAX_WAIT)
 
 
@@ -73,10 +78,17 @@ with subtest("a leader whose disk hangs gives way, and its worker follows anothe
     assert wait_for_cluster(machines, servers=3)["leader"] != stalled.name
     assert_no_suspension()
 
-with subtest("a worker and a follower whose disks hang keep their leases, and the leader does not reboot meanwhile"):
+with subtest("a worker and a follower whose disks hang keep their leases but not their starts, and the leader stays up"):
     lead_from(alpha, servers)
     alpha.succeed("blixard task run --memory 32 --wait -- /bin/sh -c true", timeout=MAX_WAIT)
+    create(machines, "first", "--failover automatic --stopped")
+    create(machines, "second", "--failover manual --stopped")
+    alpha.succeed("blixard node cordon delta", "blixard node uncordon gamma")
     with disks[delta].frozen(), disks[gamma].frozen():
+        # Neither host has written anything yet, so each gets a VM. gamma never applies that entry.
+        alpha.succeed("blixard vm start first", "blixard node cordon gamma")
+        alpha.succeed("blixard node uncordon delta", "blixard vm start second")
+        assert wait_for_state(alpha, "second-0", "starting")["node"] == "delta"
         # Each start waits for the disk on a thread of the agent.
         for _ in range(3):
             run_task(alpha, "/bin/sh -c true")
@@ -86,8 +98,17 @@ with subtest("a worker and a follower whose disks hang keep their leases, and th
         alpha.succeed("blixard node reboot alpha --yes")
         wait_for("the reason", lambda: status(alpha)["reboots"], lambda seen: "gamma is not following" in seen["reason"])
         assert "delta" in wait_for_problem(alpha, "reconciler-stalled")["message"]
-        alpha.succeed("blixard rollout end")
+        alpha.succeed("blixard rollout end", "blixard node uncordon alpha", "blixard node uncordon beta")
+        assert "disk" in delta.fail("blixard status 2>&1")
+        assert "disk of this host" in gamma.fail("blixard explain first 2>&1")
+        for name in ("first-0", "second-0"):
+            assert wait_for_state(alpha, name, "running")["node"] in ("alpha", "beta")
+        assert alpha.succeed("blixard events").count("waits for a disk that hangs") >= 2
     wait_for_cluster(machines, servers=3)
+    # The start that has waited on delta now continues, and the observer would see it execute.
+    alpha.succeed("blixard node cordon alpha", "blixard node cordon beta")
+    alpha.wait_until_succeeds("blixard task run --memory 32 --wait -- /bin/sh -c true", timeout=MAX_WAIT)
+    assert not is_active(delta, "second-0") and not is_active(gamma, "first-0")
     assert_no_suspension()
 
 with subtest("a server that is cut off from only the leader keeps its lease, and a fast third server takes over"):

@@ -66,6 +66,8 @@ pub enum UnfitReason {
     NoDefaultBridge,
     /// The node could not close or install a copy of the instance's volumes.
     DiskFull,
+    /// The node's disk does not complete writes, so the node could not start anything.
+    DiskStalled,
     Cpus {
         needs: u32,
         free: u32,
@@ -207,10 +209,11 @@ impl UnfitReason {
     }
 }
 
-/// Returns why an operator's action has made the node unschedulable, if one has.
+/// Returns why the node takes nothing new, whatever that needs: an operator's action, or its disk.
 pub(crate) fn unschedulable_reason(node: &Node) -> Option<UnfitReason> {
     match node.availability {
         _ if node.leaving => Some(UnfitReason::Leaving),
+        Availability::Active if node.is_disk_stalled => Some(UnfitReason::DiskStalled),
         Availability::Active => None,
         Availability::Cordoned => Some(UnfitReason::Cordoned),
         Availability::Draining => Some(UnfitReason::Draining),

@@ -109,7 +109,10 @@ fn is_unfit(search: &Search<'_>, id: &InstanceId) -> bool {
         && state.rolling_reboot().is_none_or(|reboots| reboots.current != Some(standby.node))
         && *state.accepted_downtime(Some(standby.node)) != Downtime::All;
     let mut lasting = |reason| match reason {
-        UnfitReason::Rebooting | UnfitReason::NotArmed | UnfitReason::NotRegistered => Ok(()),
+        // A resync may be the cause of a stall, and would stall the next standby too. A hang makes the copy faulty.
+        UnfitReason::Rebooting | UnfitReason::NotArmed | UnfitReason::NotRegistered | UnfitReason::DiskStalled => {
+            Ok(())
+        }
         reason => Err(reason),
     };
     let request = PlacementRequest::of(state, id, &spec);

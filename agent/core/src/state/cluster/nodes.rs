@@ -59,6 +59,7 @@ impl State {
                 live_mode: LiveMode::Auto,
                 last_suspension: None,
                 slot: None,
+                is_disk_stalled: false,
             },
         );
         self.node_liveness.insert(node, NodeLiveness { alive: true, since: at });

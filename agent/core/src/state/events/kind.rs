@@ -119,6 +119,8 @@ pub enum StopReason {
     Preempted(InstanceId),
     /// From feature level 8 on.
     ClusterShutdown,
+    /// The start waits for a disk that hangs. From feature level 12 on.
+    DiskHanging,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -397,6 +399,7 @@ impl fmt::Display for StopReason {
             Self::FailoverChange => f.write_str("volume replication changes the failover mode"),
             Self::Preempted(by) => write!(f, "preempted by {by}, which has a higher priority"),
             Self::ClusterShutdown => f.write_str("the cluster is shutting down"),
+            Self::DiskHanging => f.write_str("its start waits for a disk that hangs; trying another host"),
         }
     }
 }

@@ -91,7 +91,7 @@ impl State {
                 let is_target = || {
                     let leaves =
                         self.is_evacuating(node) && self.is_desired(id) && !self.accepts_downtime(node, &id.vm);
-                    leaves && self.is_alive(standby.node) && self.check_schedulable(standby.node).is_ok()
+                    leaves && self.is_alive(standby.node) && self.check_active(standby.node).is_ok()
                 };
                 standby.copy.is_behind()
                     && standby.faulty_since.is_none()
@@ -110,7 +110,7 @@ impl State {
                     && standby.copy != CopyState::Sealed
                     && standby.faulty_since.is_none()
                     && self.is_alive(standby.node)
-                    && self.check_schedulable(standby.node).is_ok()
+                    && self.check_active(standby.node).is_ok()
             };
             instance.placement.is_none()
                 && instance.volumes_on() == Some(node)
@@ -314,7 +314,7 @@ impl State {
     pub fn awaits_seal(&self, instance: &Instance, standby: &Standby) -> bool {
         self.level() >= Some(CONTINUITY_SINCE)
             && instance.placement.is_none()
-            && instance.volumes_on().is_some_and(|primary| self.check_schedulable(primary).is_ok())
+            && instance.volumes_on().is_some_and(|primary| self.check_active(primary).is_ok())
             && standby.copy == CopyState::InSync
             && standby.mode != CopyMode::Move
             && matches!(standby.handover, Some(VolumeHandover::Move { force: false, .. }))

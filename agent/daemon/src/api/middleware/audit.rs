@@ -229,6 +229,7 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         | Command::ForgetChosenNode { .. }
         | Command::ReportSuspension { .. }
         | Command::ReportHold { .. }
+        | Command::ReportDisk { .. }
         | Command::StepShutdown { .. }
         | Command::DecideFloating { .. }
         | Command::DecideScheduling { .. }

@@ -5,10 +5,11 @@ use std::path::Path;
 
 use blixard_core::state::State;
 use blixard_host::files::probe::Condition;
-use blixard_host::guest_monitor::file_systems::{FileSystems, HANG_TIMEOUT};
+use blixard_host::guest_monitor::file_systems::FileSystems;
 use blixard_host::guest_monitor::{self, DiskError, DiskFull};
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
+use blixard_model::command::HANG_TIMEOUT;
 use blixard_model::types::{InstanceId, NodeId};
 use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};

@@ -53,6 +53,7 @@ impl fmt::Display for UnfitReason {
             Self::Unplugged(lan) => write!(f, "has no carrier on the network {lan}"),
             Self::CannotFilter => write!(f, "cannot install firewall rules"),
             Self::DiskFull => write!(f, "its disk is full"),
+            Self::DiskStalled => write!(f, "its disk has stalled"),
             Self::NoDefaultBridge => write!(f, "lacks its default bridge"),
             Self::NoRunner(_) => write!(f, "cannot fetch the runner"),
             Self::Cpus { needs, free, total } => write!(f, "{free} of {total} CPUs free, needs {needs}"),
@@ -109,6 +110,7 @@ impl UnfitReason {
             Self::Unplugged(_) => format!("check the cable and the switch port of {host}"),
             Self::CannotFilter => format!("see `journalctl -u blixard-taps` on {host}"),
             Self::DiskFull => format!("free some disk space on {host}"),
+            Self::DiskStalled => format!("look for disk errors in `journalctl -k` on {host}"),
             Self::NoDefaultBridge => format!("create the bridge that vms.bridge names on {host}"),
             Self::NoRunner(runner) => format!(
                 "switch {host} to the current configuration, or run `nix-copy-closure --to {host} {runner}` on a host that has it"
