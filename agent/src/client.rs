@@ -4,6 +4,7 @@ pub mod follow;
 pub mod handover;
 pub mod lookup;
 pub mod remote;
+pub mod stall;
 pub mod wait;
 use std::path::Path;
 use std::sync::OnceLock;

@@ -17,6 +17,7 @@ use blixard_model::types::VmName;
 use blixard_proto::client::{self, rpc_message};
 use blixard_volume_job::{DivergeError, JobStartError, RecordError};
 
+use crate::client::stall::StallCause;
 use crate::client::{AgentConnectError, GlobalOptions};
 use crate::commands::fit::FitError;
 use crate::error::code::ErrorCode;
@@ -45,6 +46,12 @@ pub enum CliError {
         GlobalOptions::describe(path)
     )]
     AgentStopped { path: PathBuf },
+    #[error(
+        "the agent at {} does not respond: {cause}\nhint: run the command on another host, and look for disk errors in \
+         `journalctl -k` on this agent's host",
+        GlobalOptions::describe(path)
+    )]
+    AgentStalled { path: PathBuf, cause: StallCause },
     #[error("there is no {kind} {name:?}\nhint: see `blixard {kind} ls`")]
     Unknown { kind: &'static str, name: String },
     #[error("{}\nhint: {LIST_VMS_HINT}", vm_not_found(name))]
@@ -167,7 +174,7 @@ impl CliError {
     /// Returns whether the agent is unreachable or not a cluster member.
     pub fn is_unreachable(&self) -> bool {
         match self {
-            Self::Connect(_) | Self::AgentStopped { .. } => true,
+            Self::Connect(_) | Self::AgentStopped { .. } | Self::AgentStalled { .. } => true,
             Self::Rpc(status) => client::is_unreachable(status),
             _ => false,
         }

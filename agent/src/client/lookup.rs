@@ -4,7 +4,7 @@ use std::path::Path;
 
 use blixard_proto::api as proto;
 
-use crate::client::{Client, connect};
+use crate::client::{Client, connect, stall};
 use crate::error::CliError;
 use crate::options::ReadOptions;
 
@@ -13,9 +13,10 @@ pub async fn read_status(client: &mut Client, freshness: proto::Freshness) -> Re
     Ok(client.status(request).await.map_err(CliError::Rpc)?.into_inner())
 }
 
-/// Like [`read_status`], on a connection of its own.
+/// Like [`read_status`], on a connection of its own. Fails if the agent has stalled.
 pub async fn status_at(socket: &Path, freshness: proto::Freshness) -> Result<proto::StatusReply, CliError> {
-    read_status(&mut connect(socket).await.map_err(CliError::Connect)?, freshness).await
+    let request = proto::StatusRequest { freshness: freshness.into() };
+    stall::call(socket, async |mut client| client.status(request).await).await
 }
 
 pub async fn get_status(options: &ReadOptions) -> Result<proto::StatusReply, CliError> {

@@ -5,8 +5,9 @@ use std::process::ExitCode;
 use blixard_proto::api as proto;
 use tokio_stream::StreamExt as _;
 
-use crate::client::connect;
 use crate::client::follow::stdout_closed;
+use crate::client::lookup::get_status;
+use crate::client::stall;
 use crate::error::{CliError, CliResult};
 use crate::options::ReadOptions;
 use crate::output::format::TextLayout;
@@ -17,17 +18,15 @@ use crate::output::{json, status, table, text};
 
 pub async fn status(options: &ReadOptions, watch: bool, layout: TextLayout) -> CliResult {
     let as_json = options.output.json;
-    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
-    let request = proto::StatusRequest { freshness: options.freshness().into() };
-
     if !watch {
-        let reply = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
+        let reply = get_status(options).await?;
         let code = exit_code(&reply);
         let _ = print(&status_text(reply, as_json, layout))?;
         return Ok(code);
     }
 
-    let mut replies = client.watch_status(request).await.map_err(CliError::Rpc)?.into_inner();
+    let request = proto::StatusRequest { freshness: options.freshness().into() };
+    let mut replies = stall::call(options.path(), async |mut client| client.watch_status(request).await).await?;
     let mut gone = std::pin::pin!(stdout_closed());
     let mut code = ExitCode::SUCCESS;
     while let Some(reply) = tokio::select! { reply = replies.next() => reply, () = &mut gone => return Ok(code) } {
@@ -56,8 +55,7 @@ fn exit_code(reply: &proto::StatusReply) -> ExitCode {
 }
 
 pub async fn explain(options: &ReadOptions, vm: &str) -> CliResult {
-    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ExplainRequest { vm: vm.to_owned(), freshness: options.freshness().into() };
-    let reply = client.explain(request).await.map_err(CliError::Rpc)?.into_inner();
+    let reply = stall::call(options.path(), async |mut client| client.explain(request).await).await?;
     print(&if options.output.json { json::explained(reply) } else { text::explained(&reply, current_style()) })
 }

@@ -106,7 +106,7 @@ impl CliError {
             Self::NoMoveTarget { .. } | Self::NoNotificationTargets { .. } => ErrorCode::FailedPrecondition,
             Self::NoWebUi { .. } => ErrorCode::Unsupported,
             Self::NotConfirmed { .. } | Self::Declined { .. } => ErrorCode::NotConfirmed,
-            Self::NotDrained { .. } => ErrorCode::Timeout,
+            Self::NotDrained { .. } | Self::AgentStalled { .. } => ErrorCode::Timeout,
             Self::Diverge(_) => ErrorCode::Unavailable,
             Self::Aborted(_) => ErrorCode::Aborted,
             Self::ReadManifest { .. }
