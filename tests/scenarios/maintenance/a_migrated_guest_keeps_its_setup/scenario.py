@@ -97,12 +97,26 @@ with subtest("no migration is promised to a host that lacks the booted or the cu
         wait_for("the explanation", explanation, lambda text: "can migrate live" in text)
 
 with subtest("the target runs the runner that was booted, with the updated system"):
+    network.attach_rig()
+    browser = Browser()
+    identity = alpha.succeed("cd /run; blixard user add vera --role operator > /dev/null; cat vera.pem")
+    page = browser.sign_in(PAGE, identity)
+    page.goto(f"{PAGE}/#/vms/assets")
+    page.get_by_role("button", name="Open console").click()
+    console = page.get_by_role("region", name="Console")
+    expect(console).to_contain_text("Keyboard input is sent")
     pause_ms = migrate(alpha, "assets-0", target)
     assert wait_for_no_migration(hosts, "assets-0") is target
     assert (wait_for_answer(source, "assets-0"), inside("cat /www/system")) == (boot, "second\n")
     roots = target.succeed("cd /nix/var/nix/gcroots/blixard && readlink booted_assets-0 assets-0")
     assert roots.split() == [booted, current]
     target.succeed(f'pgrep -f "[i]nit=$(readlink {booted}/share/microvm/system)/init"')
+
+with subtest("a console in the web UI has followed the guest"):
+    alpha.wait_until_succeeds("test $(blixard events | grep -c 'open the console of assets-0') -ge 2", timeout=MAX_WAIT)
+    expect(console).to_contain_text("Keyboard input is sent")
+    page.keyboard.type("echo $((6 * 7))x\n")
+    expect(page.get_by_title("Console of assets-0").content_frame.locator(".xterm-rows")).to_contain_text("42x")
 
 with subtest("a file of the store that the guest has open stays readable"):
     inside("echo 3 > /proc/sys/vm/drop_caches; echo > /go")
@@ -122,21 +136,19 @@ with subtest("the health checks have not failed, and continue on the target"):
     wait_for_state(alpha, "assets-0", "running")
 
 with subtest("the web UI and the metrics show the pause, and the progress of another migration"):
-    network.attach_rig()
-    browser = Browser()
-    identity = alpha.succeed("cd /run; blixard user add vera --role viewer > /dev/null; cat vera.pem")
-    page = browser.sign_in(PAGE, identity)
-    page.goto(f"{PAGE}/#/vms/assets-0")
     expect(page.get_by_role("main")).to_contain_text(f"with a pause of {pause_ms} ms")
     assert metric("blixard_vm_last_migration_pause_seconds") == pause_ms / 1000
     alpha.succeed(f"blixard vm move assets --to {source.name} --live --bandwidth-mib 1 --no-wait --yes")
     expect(page.get_by_role("main")).to_contain_text(f"migrating live to {source.name}: copying, ")
     wait_for("the progress", lambda: metric("blixard_vm_migration_remaining_bytes"), bool)
+    page.get_by_role("button", name="Cancel move").click()
+    expect(page.get_by_role("dialog").get_by_role("button")).to_have_text(["Close", "Cancel move"])
+    page.get_by_role("dialog").get_by_role("button", name="Cancel move").click()
+    expect(page.get_by_role("dialog")).to_have_text([])
     assert not browser.errors, browser.errors
     page.close()
 
 with subtest("the last save before a restart is kept after a failed migration"):
-    alpha.succeed("blixard vm move assets --cancel")
     assert wait_for_no_migration(hosts, "assets-0") is target
     # The guest gets two requests to shut down.
     inside("echo last > /keys/host && sed -i '1a mkdir /stopping || exit; sh /bin/saved-files save /keys' /bin/stop")

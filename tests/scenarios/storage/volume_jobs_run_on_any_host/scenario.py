@@ -83,6 +83,14 @@ def table_row(page, table, text):
     return page.get_by_role("table", name=table).get_by_role("row").filter(has_text=re.compile(text))
 
 
+def button(page, name):
+    return page.get_by_role("button", name=name, exact=True)
+
+
+def region(page, name):
+    return page.get_by_role("region", name=name, exact=True)
+
+
 def problems():
     return [problem["code"] for problem in status(alpha)["problemDetails"] if problem["code"].startswith("backup")]
 
@@ -100,11 +108,18 @@ with subtest("each host has a replica with a volume"):
     write(alpha, near, "orders")
     write(beta, far, "customers")
     alpha.succeed(f"blixard volume snapshot {far} mine")
+    network.attach_rig()
+    browser = Browser()
 
 with subtest("a failed update is undone, system and data together, although one job is late"):
     declare("db-broken", MIGRATES)
     wait_for("the update to halt", lambda: status(alpha)["updates"], lambda seen: seen and seen[0]["state"] == "halted")
     (updated,) = [host for host in machines if "migrated" in host.succeed(f"head -n 1 {VMS}/{homes[host.name]}/data.img")]
+    operator = visit("operator", f"vms/{far if updated is alpha else near}")
+    expect(region(operator, "Problems")).to_contain_text("the update of db has halted")
+    expect(region(operator, "Update")).to_contain_text(f"has a halted update: 0 of 2 replicas ready{homes[updated.name]} ")
+    expect(region(operator, "Details")).not_to_contain_text("no failing checks")
+    photograph(operator, "halted-update")
     with delayed_jobs(beta if updated is alpha else alpha):
         rollback = ThreadPoolExecutor().submit(beta.succeed, "blixard vm rollback db --volumes")
         wait_for("the job to be ready", lambda: alpha.execute("blixard status")[1],
@@ -117,6 +132,10 @@ with subtest("a failed update is undone, system and data together, although one 
     wait_for("the rollback", lambda: status(alpha)["updates"], lambda seen: seen[0]["state"] == "returned")
     found = [host.succeed(f"head -n 1 {VMS}/{name}/data.img").strip() for host, name in [(alpha, near), (beta, far)]]
     assert found == ["orders", "customers"], found
+    expect(button(operator, "Retry update")).to_be_visible()
+    operator.keyboard.press("o")
+    expect(operator.get_by_role("heading", level=1)).to_have_text("Overview")
+    expect(region(operator, "In progress")).to_have_count(0)
 
 with subtest("a rollback to a snapshot of an earlier configuration restarts only its own replica"):
     declare("db-fixed", WAITS)
@@ -130,6 +149,30 @@ with subtest("a rollback to a snapshot of an earlier configuration restarts only
     alpha.succeed(f"blixard volume delete-snapshot {far} mine")
     assert "mine" not in alpha.succeed("blixard volume snapshots db")
 
+with subtest("in the web UI, an operator resumes a guest that a start leaves paused, and restarts both replicas in turn"):
+    operator.goto(f"{PAGE}/#/vms/{far}")
+    confirm(operator, button(operator, "Pause"))
+    wait_for_state(alpha, far, "paused")
+    assert f"run `blixard vm resume {far}`" in alpha.fail("blixard vm start db 2>&1")
+    confirm(operator, button(operator, "Resume"))
+    wait_for_state(alpha, far, "running")
+    before = {name: wait_for_state(alpha, name, "running")["generation"] for name in (near, far)}
+    operator.goto(f"{PAGE}/#/vms/db")
+    operator.get_by_label("Select all").check()
+    button(operator, "Restart").click()
+    button(operator.get_by_role("dialog"), "Restart").click()
+    expect(operator.get_by_role("dialog").get_by_role("listitem")).to_have_text(["db-0 done", "db-1 accepted"])
+    button(operator, "Close").click()
+    wait_for("both restarts", lambda: status(alpha)["vms"],
+             lambda vms: all(vm["state"] == "running" and vm["generation"] > before[vm["instance"]] for vm in vms))
+
+with subtest("in the web UI, an operator rolls back an update that has finished, and retries it"):
+    confirm(operator, button(operator, "Roll back"))
+    wait_for("the rollback", lambda: status(alpha)["updates"], lambda seen: seen and seen[0]["state"] == "returned")
+    confirm(operator, button(operator, "Retry update"))
+    wait_for("the update", lambda: status(alpha)["updates"], lambda seen: not seen)
+    operator.goto("about:blank")
+
 with subtest("a job shows in the status and the web UI, survives an agent restart, and can be cancelled"):
     beta.succeed(f"systemd-run --unit other flock {VMS}/.volumes/{far}.lock tail --follow /dev/null")
     beta.wait_until_fails(f"flock --nonblock {VMS}/.volumes/{far}.lock true")
@@ -138,8 +181,6 @@ with subtest("a job shows in the status and the web UI, survives an agent restar
              lambda seen: seen == ["running", "queued"])
     wait_for("its progress", lambda: alpha.execute("blixard status")[1],
              lambda said: f"backup of {far} on beta: preparing" in said)
-    network.attach_rig()
-    browser = Browser()
     viewer = visit("viewer")
     expect(viewer.get_by_role("region", name="In progress")).to_contain_text(f"{far} backup on beta: preparing")
     viewer.keyboard.press("j")
@@ -205,10 +246,19 @@ with subtest("in the web UI, an admin takes, verifies, restores and deletes rest
         confirm(admin, point.get_by_role("button", name="Restore"), plan=f"{near} (restore): from {noun}")
         wait_until_found(alpha, near, text)
         wait_for("the job to end", lambda: status(alpha)["volumeJobs"], lambda seen: not seen)
+
+    alpha.succeed("blixard vm stop db --wait", timeout=MAX_WAIT)
+    expect(region(admin, "Console")).to_have_count(0)
+    write(alpha, near, "mistake")
+    confirm(admin, snapshot.get_by_role("button", name="Restore"), plan=f"{near} (restore): from snapshot")
+    alpha.wait_until_succeeds(f"grep -q orders {VMS}/{near}/data.img")
+    wait_for("the job to end", lambda: status(alpha)["volumeJobs"], lambda seen: not seen)
+    assert [vm["state"] for vm in status(alpha)["vms"]] == ["stopped", "stopped"]
+    alpha.succeed("blixard vm start db --wait", timeout=MAX_WAIT)
     other = process(alpha, near)
     photograph(admin, "restore-points", "table >> nth=0")
 
-    operator = visit("operator", f"vms/{near}")
+    operator.goto(f"{PAGE}/#/vms/{near}")
     expect(table_row(operator, "Restore points", r"backup \(directory\)")).to_have_count(1)
     assert operator.get_by_role("button", name=re.compile("Take snapshot|Back up|Verify|Restore|Delete")).count() == 0
     operator.close()
