@@ -17,7 +17,7 @@ use crate::state::{Placement, State};
 pub fn starting(node: NodeId, state: &State, observed: &Observed) -> BTreeMap<InstanceId, Option<Duration>> {
     let starting = |(id, placement): (&InstanceId, &Placement)| {
         let is_starting = has_never_passed(id, observed) || is_booting(id, placement, observed);
-        is_starting.then(|| (id.clone(), timeout(id, &placement.unit, observed)))
+        is_starting.then(|| (id.clone(), timeout(id, placement, observed)))
     };
     placements_here(node, state).filter_map(starting).collect()
 }
@@ -44,9 +44,12 @@ pub(super) fn checks<'a>(
 }
 
 /// Returns the time after which a guest that is still starting is killed.
-fn timeout(id: &InstanceId, unit: &VmUnit, observed: &Observed) -> Option<Duration> {
+fn timeout(id: &InstanceId, placement: &Placement, observed: &Observed) -> Option<Duration> {
+    let unit = &placement.unit;
     let has_passed_check = boot_check(unit).is_some() && !has_never_passed(id, observed);
-    if has_passed_check {
+    // A guest that was ready until its check changed has started, and must not be killed for a wrong check.
+    let has_passed_earlier_check = placement.keeps_running && !observed.booting.contains(id);
+    if has_passed_check || has_passed_earlier_check {
         return None;
     }
 
@@ -90,7 +93,7 @@ pub(super) fn reason(id: &InstanceId, placement: &Placement, observed: &Observed
     let reason = if vm.is_some_and(is_later) {
         "the guest keeps a runner that was deployed after the restored state; hint: deploy again".to_owned()
     } else if observed.slow.contains(id) {
-        slow_start(timeout(id, &placement.unit, observed), unready.as_deref())
+        slow_start(timeout(id, placement, observed), unready.as_deref())
     } else {
         let last_end =
             vm.and_then(|vm| last_exit_message(id, placement, vm, health::crash_loop(id, placement, observed)));

@@ -2,6 +2,7 @@
 
 pub(super) mod addresses;
 pub(super) mod authors;
+mod check_updates;
 pub(super) mod choices;
 pub(super) mod default_check;
 mod equivalent_runners;

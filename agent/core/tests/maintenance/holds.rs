@@ -72,6 +72,9 @@ impl World {
     /// Checks an entry that was applied without a refusal.
     pub fn check_entry_for_holds(&mut self, command: &Command) {
         match command {
+            Command::StepRollout { vm, step: RolloutStep::Fail { .. }, .. } if self.keeps_guests(vm) => {
+                self.check_failed_check(vm);
+            }
             Command::StepRollout { vm, step: RolloutStep::Fail { .. }, .. } => {
                 let has_data = self.declared[vm_index(vm)].storage != Storage::None;
                 let phase = self.state.rollout(vm).map(|rollout| rollout.phase);

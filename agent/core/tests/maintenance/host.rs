@@ -10,12 +10,12 @@ use blixard_model::types::{
     ClusterEpoch, Exit, Failover, Hash, Hypervisor, InstanceId, Need, NodeId, Nonce, Resources, RestartPolicy,
     StorePath,
 };
-use blixard_model::unit::{ExitRecord, Observed, ObservedVm, UnitChange, UnitPhase, Unready, VmUnit};
+use blixard_model::unit::{CrashLoop, ExitRecord, Observed, ObservedVm, UnitChange, UnitPhase, Unready, VmUnit};
 use blixard_testkit::fixture;
 
 use super::data::Disks;
 use super::mutations::Mutation;
-use super::releases::{Behaviour, CPUS, NEEDS, SHARED_STORAGE, data_directory};
+use super::releases::{Behaviour, CPUS, Check, NEEDS, SHARED_STORAGE, data_directory};
 use super::rules::rack;
 use super::systems::System;
 
@@ -25,7 +25,9 @@ const STOP_MS: u64 = 2_000;
 /// How long a guest that fails later serves first.
 const LIFETIME_MS: u64 = 35_000;
 /// A guest that has exited this often stays in its backoff, so that histories come to rest.
-const MAX_RESTARTS: u32 = 3;
+const MAX_RESTARTS: u32 = 4;
+/// How long after its last exit a guest counts as recovered.
+const RECOVERY_MS: u64 = 600_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stage {
@@ -48,11 +50,23 @@ pub struct RunningGuest {
     pub up_since: Option<u64>,
     pub restarts: u32,
     last_exit: Option<ExitRecord>,
+    /// The exits in a row with this release, and when they are forgotten.
+    exits: u32,
+    recovers_at: Option<u64>,
 }
 
 impl RunningGuest {
     fn new(unit: VmUnit, now: u64) -> Self {
-        let mut guest = Self { unit, stage: Stage::Booting, until: None, up_since: None, restarts: 0, last_exit: None };
+        let mut guest = Self {
+            unit,
+            stage: Stage::Booting,
+            until: None,
+            up_since: None,
+            restarts: 0,
+            last_exit: None,
+            exits: 0,
+            recovers_at: None,
+        };
         guest.boot(now);
         guest
     }
@@ -71,12 +85,24 @@ impl RunningGuest {
     /// Gives the guest another unit. A live update goes unnoticed only from a guest that serves to one that works.
     fn update(&mut self, unit: VmUnit, now: u64) {
         let is_switch = unit.runner != self.unit.runner;
+        if !unit.is_same_release(&self.unit) {
+            self.exits = 0;
+        }
         self.unit = unit;
+        if self.stage == Stage::Serving {
+            self.check(now);
+        }
         if is_switch && self.stage == Stage::Serving && Behaviour::of(&self.unit.runner) == Behaviour::Good {
             self.until = None;
         } else if is_switch {
             self.boot(now);
         }
+    }
+
+    /// Runs the check of a guest that serves.
+    fn check(&mut self, now: u64) {
+        let is_wrong = self.unit.ready == Some(Check::Wrong.declared());
+        self.up_since = if is_wrong { None } else { self.up_since.or(Some(now)) };
     }
 
     pub fn crash(&mut self, now: u64) {
@@ -88,6 +114,8 @@ impl RunningGuest {
             return;
         }
         self.restarts += 1;
+        self.exits += 1;
+        self.recovers_at = Some(now + RECOVERY_MS);
         let is_broken = matches!(Behaviour::of(&self.unit.runner), Behaviour::CrashesAtBoot | Behaviour::CrashesLater);
         let retries = !is_broken || self.restarts < MAX_RESTARTS;
         self.stage = Stage::Backoff;
@@ -105,7 +133,7 @@ impl RunningGuest {
                 let fails = matches!(behaviour, Behaviour::CrashesLater | Behaviour::TurnsUnready);
                 self.stage = Stage::Serving;
                 self.until = fails.then_some(now + LIFETIME_MS);
-                self.up_since.get_or_insert(now);
+                self.check(now);
             }
             (Stage::Serving | Stage::Unready, _) => {
                 self.stage = Stage::Unready;
@@ -212,13 +240,19 @@ impl Host {
     }
 
     pub fn next_timer(&self) -> Option<u64> {
-        self.guests.values().filter_map(|guest| guest.until).chain(self.down_until).chain(self.agent_down_until).min()
+        let guests = self.guests.values().flat_map(|guest| [guest.until, guest.recovers_at]).flatten();
+        guests.chain(self.down_until).chain(self.agent_down_until).min()
     }
 
     pub fn advance(&mut self, now: u64) {
         self.is_dirty |= self.next_timer().is_some_and(|at| at <= now);
         self.down_until.take_if(|at| *at <= now);
         self.agent_down_until.take_if(|at| *at <= now);
+        for guest in self.guests.values_mut() {
+            if guest.recovers_at.take_if(|at| *at <= now).is_some() {
+                guest.exits = 0;
+            }
+        }
         self.guests.retain(|_, guest| guest.until.is_none_or(|at| at > now) || guest.advance(now));
     }
 
@@ -388,6 +422,9 @@ impl Host {
                     is_unreached: false,
                 };
                 observed.unready.insert(id.clone(), unready);
+            }
+            if guest.exits > 0 {
+                observed.crash_loops.insert(id.clone(), CrashLoop { exits: guest.exits, backoff_seconds: 0 });
             }
             let installed = Some(guest.unit.clone());
             let restarts = guest.restarts;

@@ -29,6 +29,10 @@ pub enum Invariant {
     Probation,
     /// A release that has failed does not return by itself.
     StaysAway,
+    /// A changed check reaches only the replicas that a rollout has selected, and never halts an update by itself.
+    ChecksRollOut,
+    /// No replica passes its update during a crash loop.
+    NoCrashLoop,
     /// No runner runs twice.
     RunnerOnce,
     /// Replicas are spread after all hosts have restarted.
@@ -47,7 +51,7 @@ pub enum Invariant {
     ForwardOnly,
     /// An update leaves a data directory behind only after a user's command.
     KeepsDirectories,
-    /// A failed update of a VM with data halts.
+    /// A failed update that gives a VM with data another guest halts.
     HaltsWithData,
     /// No guest is stopped for an update that is then held.
     HoldKeepsRunning,
@@ -70,6 +74,9 @@ blixard_testkit::counters! {
         pub reboots: u64,
         pub failed_releases: u64,
         pub probation_crashes: u64,
+        /// Running guests that have got another check, and updates that changed only a check and have failed.
+        pub changed_checks: u64,
+        pub failed_checks: u64,
         pub power_cycles: u64,
         pub relocations: u64,
         pub preemptions: u64,

@@ -19,6 +19,7 @@ mod plans;
 mod releases;
 mod requests;
 mod restores;
+mod rollouts;
 mod rules;
 mod seeds;
 mod systems;

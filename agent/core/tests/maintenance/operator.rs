@@ -8,7 +8,7 @@ use blixard_testkit::random::Random;
 
 use super::host::Stage;
 use super::mutations::Mutation;
-use super::releases::{MAX_REPLICAS, NAMES, RELEASES, Release};
+use super::releases::{Check, MAX_REPLICAS, NAMES, RELEASES, Release};
 use super::world::World;
 
 const HOUR_MS: i64 = 3_600_000;
@@ -72,6 +72,8 @@ impl World {
             15..21 => self.declared[vm].release = Release { is_shifted: !own.is_shifted, ..own },
             21..26 => self.declared[vm].release.fits = false,
             26..40 => self.scale(vm, random),
+            40..48 => self.declared[vm].release = Release { check: Check::Other, ..own },
+            48..60 => self.declared[vm].release = Release { check: Check::Wrong, ..own },
             _ => {}
         }
         self.declare();

@@ -46,7 +46,13 @@ impl World {
                 Some(RolloutWait::Placement(id)) => fits_nowhere(state, id),
                 Some(RolloutWait::Runner(id, user)) => id != user,
                 Some(RolloutWait::VmStopped) => state.vm(name).is_some_and(|vm| !vm.running),
-                Some(RolloutWait::Slot(..) | RolloutWait::Comparison(..) | RolloutWait::Probation) | None => false,
+                Some(
+                    RolloutWait::Slot(..)
+                    | RolloutWait::Comparison(..)
+                    | RolloutWait::Probation
+                    | RolloutWait::Recovery(_),
+                )
+                | None => false,
             };
             self.checker
                 .require(is_explained, Invariant::Progress, || format!("the rollout of {name} waits for {wait:?}"));

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use blixard_model::manifest::{UpdatePolicy, VmSpec};
-use blixard_model::types::{Failover, Hypervisor, Priority, RestartPolicy, StorePath, VmName};
+use blixard_model::types::{Failover, HealthCheck, Hypervisor, Priority, RestartPolicy, StorePath, VmName};
 use blixard_testkit::random::Random;
 
 use super::rules::Rule;
@@ -72,6 +72,21 @@ impl Behaviour {
     }
 }
 
+/// The readiness check of a release, if its VM has one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Check {
+    Usual = 1,
+    Other,
+    /// No guest passes it.
+    Wrong,
+}
+
+impl Check {
+    pub fn declared(self) -> HealthCheck {
+        format!("tcp://:{}", self as u16).parse().unwrap()
+    }
+}
+
 /// One VM in the operator's manifest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Declaration {
@@ -97,11 +112,12 @@ pub struct Release {
     /// Whether each replica has the runner of the next one.
     pub is_shifted: bool,
     pub fits: bool,
+    pub check: Check,
 }
 
 impl Release {
     pub fn new(runners: usize) -> Self {
-        Self { runners, is_shifted: false, fits: true }
+        Self { runners, is_shifted: false, fits: true, check: Check::Usual }
     }
 
     /// Returns the result of a history's `build`, which behaves like the release `like`. From 8 on, it has another
@@ -168,7 +184,7 @@ impl Declaration {
             failover: self.failover,
             priority: self.priority.to_string().parse::<Priority>().unwrap(),
             min_available: self.min_available,
-            ready: self.has_check.then(|| "tcp://:1".parse().unwrap()),
+            ready: self.has_check.then(|| self.release.check.declared()),
             min_healthy_seconds: Some(self.min_healthy_seconds),
             probation_seconds: Some(PROBATION_SECONDS),
             update_policy: Some(self.policy),

@@ -9,14 +9,15 @@ use super::mutations::Mutation;
 const SEEDS: u64 = 1_200;
 const SEEDS_WITH_RULES: u64 = 800;
 const SEEDS_WITH_PLANS: u64 = 400;
-const SEEDS_WITH_DATA: u64 = 400;
+const SEEDS_WITH_DATA: u64 = 600;
 
 fn run_shard(part: u64) {
     let count = |seed| check(simulate, seed).checker.counts;
     assert_coverage(part, SEEDS, count, |all, seeds| {
         let rare =
             [all.evictions, all.refused, all.reboots, all.failed_releases, all.probation_crashes, all.power_cycles];
-        all.stops >= seeds && rare.iter().all(|count| *count >= seeds / 100)
+        let checks = [all.changed_checks, all.failed_checks];
+        all.stops >= seeds && rare.iter().chain(&checks).all(|count| *count >= seeds / 100)
     });
 }
 

@@ -404,6 +404,9 @@ impl World {
         }
         self.mutation.change_decisions(&self.state, &mut decisions);
         self.check_decisions(&decisions);
+        for decision in &decisions {
+            self.check_rollout_decision(decision);
+        }
         self.leader.is_idle = pass.is_finished() && !self.leader.is_dirty;
         self.leader.pass = Some(pass);
         if self.leader.is_idle && decisions.is_empty() && self.log.is_empty() {

@@ -59,6 +59,15 @@ with subtest("a failing guest is tried on one replica, which is rolled back"):
     assert "web-0 exited 3 times" in problem and "blixard vm update web" in problem, problem
     assert events()[2:] == ["updating", "returning", "returned"]
 
+with subtest("a wrong check is tried on one replica, and is rolled back without a restart"):
+    before = [process(wait_for_vm(hosts, instance), instance) for instance in instances]
+    wrong = {"ready": "tcp://192.168.1.100:81", "checks": {"ready": {"timeoutSeconds": 1}}, "startTimeoutSeconds": 10}
+    apply(alpha, second | {"vms": {"web": second["vms"]["web"] | wrong}})
+    wait_for_problem(alpha, "instance-down")
+    assert [vm["state"] for vm in status(alpha)["vms"]] == ["starting", "running", "running"]
+    assert "after its check changed" in wait_for_problem(alpha, "update-rolled-back")["message"]
+    assert [process(wait_for_vm(hosts, instance), instance) for instance in instances] == before
+
 with subtest("an operator rolls back the whole update"):
     apply(alpha, second)
     wait_for_health(alpha)

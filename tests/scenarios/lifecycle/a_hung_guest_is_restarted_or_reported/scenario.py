@@ -45,11 +45,14 @@ with subtest("changing the options restarts no VM"):
     before = {name: pid(name) for name in PORTS}
     for vm in wanted["vms"].values():
         vm["checks"] = {"live": {"intervalSeconds": 1, "failureThreshold": 4}}
+        # A guest that hangs on probation would roll these options back.
+        vm |= {"minHealthySeconds": 0, "probationSeconds": 0}
     wanted["vms"]["mail"] = small | {"runners": [add_stand_in_runner(alpha, "mail", "qemu", FROZEN_GUEST, "kill $MAINPID")]}
     apply(alpha, wanted)
     for name in PORTS:
         alpha.wait_until_succeeds(f"grep '\"failureThreshold\":4' /run/blixard/vms/{name}-0.json", timeout=MAX_WAIT)
         wait_for_state(alpha, f"{name}-0", "running")
+    wait_for("the end of the updates", lambda: status(alpha)["updates"], lambda seen: not seen)
     assert {name: pid(name) for name in PORTS} == before
 
 with subtest("a hung guest is restarted although the agent restarts, and a ready one stays ready"):

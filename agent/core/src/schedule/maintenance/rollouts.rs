@@ -27,6 +27,8 @@ const SLOT_TIMEOUT_MS: u64 = 5 * 60 * 1000;
 pub enum RolloutWait {
     /// The updated instance has yet to become ready.
     Ready(InstanceId),
+    /// The updated instance has crashed, and has yet to run for long enough since.
+    Recovery(InstanceId),
     /// The instance's host is updating as many instances as it may.
     Slot(InstanceId, NodeId),
     Budget(InstanceId, Shortfall),
@@ -67,8 +69,8 @@ pub(crate) struct Rollouts<'a> {
 struct Remaining<'a> {
     /// The replicas that may be selected.
     pending: Vec<(&'a InstanceId, Option<&'a Placement>)>,
-    /// A selected replica that is on its way to becoming ready.
-    active: Option<&'a InstanceId>,
+    /// What a selected replica that is on its way to becoming ready has yet to do.
+    active: Option<RolloutWait>,
     /// Why some replica cannot make progress.
     stalled: Option<RolloutWait>,
     /// Whether a replica has become ready with the target spec.
@@ -106,7 +108,7 @@ impl<'a> Rollouts<'a> {
 
         if rollout.phase != RolloutPhase::RollingBack {
             for (id, instance) in declared_replicas(state, name, &vm.spec) {
-                if let Some(why) = self.failure(capacity, id, instance, &vm.spec, rollout.phase) {
+                if let Some(why) = self.failure(capacity, id, instance, &vm.spec, rollout) {
                     return step(RolloutStep::Fail { replica: id.replica, why });
                 }
             }
@@ -131,11 +133,16 @@ impl<'a> Rollouts<'a> {
                 continue;
             }
 
+            if self.is_recovering(id, &vm.spec) {
+                remaining.active = Some(RolloutWait::Recovery(id.clone()));
+                continue;
+            }
+
             let target = rollout.target_of(&vm.spec, id.replica);
             match self.progress(capacity, &mut budget, id, instance, &vm.spec, target) {
                 Progress::Due(due) => return step(due),
                 Progress::Ready => remaining.is_proven = true,
-                Progress::Active => remaining.active = Some(id),
+                Progress::Active => remaining.active = Some(RolloutWait::Ready(id.clone())),
                 Progress::Stalled(wait) => remaining.stalled = Some(wait),
                 Progress::Pending => remaining.pending.push((id, instance.placement.as_deref())),
                 Progress::Skipped => {}
@@ -143,6 +150,14 @@ impl<'a> Rollouts<'a> {
         }
 
         self.select(&mut budget, remaining).and_then(step)
+    }
+
+    /// Returns whether an updated replica has crashed too recently to speak for its release. A guest that crashes again
+    /// and again is ready between its crashes.
+    fn is_recovering(&self, id: &InstanceId, declared: &VmSpec) -> bool {
+        self.state.crashed_in_update(id).is_some_and(|placement| {
+            placement.is_in_crash_loop() || self.clock.least_elapsed_ms(placement.phase_since) < declared.probation_ms()
+        })
     }
 
     /// Returns how far a replica has come on its way to the `target` spec.
@@ -201,7 +216,7 @@ impl<'a> Rollouts<'a> {
                 stalled.get_or_insert(wait);
             }
         }
-        active.map(|id| RolloutWait::Ready(id.clone())).or(stalled).map_or(Ok(RolloutStep::End), Err)
+        active.or(stalled).map_or(Ok(RolloutStep::End), Err)
     }
 
     /// Returns why a selected replica cannot make progress. If it has yet to stop, it takes its share of `budget`.

@@ -210,6 +210,64 @@ fn a_crash_fails_a_release_only_during_its_probation() {
     assert_eq!(after(Some(0), 0, Exit::Exited(1)), "bb");
 }
 
+/// Reports `web-0` as running after this many exits in a row, of which the last was `exit`.
+fn report_recovery(fixture: &mut Fixture, restarts: u32, ends: u32, exit: Exit) {
+    let placement = fixture.placement("web-0").unwrap();
+    let report = VmReport {
+        instance: id("web-0"),
+        generation: placement.unit.generation,
+        phase: InstancePhase::Running,
+        restarts,
+        message: String::new(),
+        ends,
+        last_exit: Some(exit),
+        mobility: None,
+        finding: None,
+    };
+    fixture.propose(Command::Report { node: placement.node, vms: vec![report], tasks: vec![] });
+}
+
+#[test]
+fn a_replica_that_has_crashed_in_its_update_must_run_for_the_probation_before_the_next_follows() {
+    let after = |exit| {
+        let mut fixture = running(2, &[("web", vm("a", 2))]);
+        fixture.declare(&[("web", vm("b", 2))]);
+        fixture.settle();
+        report_recovery(&mut fixture, 1, 1, exit);
+        fixture.settle();
+        fixture
+    };
+    assert_eq!(releases(&after(Exit::Exited(0))), "bb", "a guest may reboot");
+
+    let mut fixture = after(Exit::Exited(1));
+    assert_eq!((&*releases(&fixture), wait(&fixture)), ("ba", Some(RolloutWait::Recovery(id("web-0")))));
+    fixture.index += 300;
+    fixture.settle();
+    assert_eq!(releases(&fixture), "bb");
+}
+
+#[test]
+fn a_retried_update_does_not_complete_during_a_crash_loop() {
+    let with_volume = |release| [("web", VmSpec { disk_mib: 8, probation_seconds: Some(0), ..vm(release, 1) })];
+    let mut retried = running(1, &with_volume("a"));
+    retried.declare(&with_volume("b"));
+    retried.settle();
+    report_recovery(&mut retried, 3, 3, Exit::Exited(1));
+    retried.settle();
+    assert_eq!(phase(&retried), Some(RolloutPhase::Halted));
+
+    assert_eq!(retried.propose(Command::ControlRollout { vm: web(), back: false }), Reply::Done);
+    retried.settle();
+    assert_eq!(wait(&retried), Some(RolloutWait::Recovery(id("web-0"))));
+
+    for (restarts, ends, expected) in [(6, 6, Some(RolloutPhase::Halted)), (3, 0, None)] {
+        let mut fixture = retried.clone();
+        report_recovery(&mut fixture, restarts, ends, Exit::Exited(1));
+        fixture.settle();
+        assert_eq!(phase(&fixture), expected, "after {restarts} restarts");
+    }
+}
+
 #[test]
 fn a_replica_that_stays_unready_on_probation_fails_the_release() {
     let mut fixture = updated(&vm("b", 2));
@@ -366,6 +424,7 @@ fn a_replica_on_a_host_that_has_just_returned_is_not_relied_on() {
     fixture.decide(Command::SetNodeAlive { node: NodeId(2), alive: false });
     set(&mut fixture, 1, Availability::Draining);
     fixture.start_agent(2, NEXT_BOOT);
+    fixture.report("web-1", InstancePhase::Running);
     fixture.run_after(1);
     assert_eq!(stopping(&fixture), [""; 0]);
     fixture.run_after(10);

@@ -81,7 +81,7 @@ impl State {
         }
     }
 
-    /// Records which new runners of a VM are equivalent, and completes a rollout that has nothing left to restart.
+    /// Records which new runners of a VM are equivalent, and completes a rollout that has nothing left to do.
     pub(super) fn compare_runners(&mut self, name: &VmName) {
         let found = self.instances_of(name).filter_map(|(id, _)| Some((id.clone(), self.new_equivalent_runner(id)?)));
         let found: Vec<_> = found.collect();
@@ -97,7 +97,7 @@ impl State {
             placement.equivalent_runner = Some(runner);
             self.dirty.instances.insert(id);
         }
-        if is_proven && self.vm(name).is_some_and(|vm| !self.restarts_instances(name, &vm.spec)) {
+        if is_proven && self.vm(name).is_some_and(|vm| !self.needs_rollout(name, &vm.spec)) {
             self.finish_rollout(name);
         }
     }

@@ -3,8 +3,9 @@
 use blixard_model::command::InstancePhase;
 use blixard_model::health::Health;
 use blixard_model::types::InstanceId;
+use blixard_model::unit::CrashLoop;
 
-use crate::state::{Placement, State};
+use crate::state::{Placement, RolloutPhase, State};
 
 impl Placement {
     pub fn health(&self) -> Health {
@@ -19,6 +20,11 @@ impl Placement {
             InstancePhase::Ended(exit) => Health::Exited(exit),
             InstancePhase::Stopped => Health::Stopped,
         }
+    }
+
+    /// Returns whether the guest keeps exiting, even if it is running now.
+    pub const fn is_in_crash_loop(&self) -> bool {
+        self.consecutive_exits >= CrashLoop::REPORTED_EXITS
     }
 
     /// Returns why the guest fails a check that is advisory.
@@ -36,5 +42,17 @@ impl State {
     /// Returns the health of [`Self::observed_placement`].
     pub fn health(&self, id: &InstanceId) -> Option<Health> {
         self.observed_placement(id).map(Placement::health)
+    }
+
+    /// Returns the placement of a replica that a running update has given the declared spec, if its guest has crashed
+    /// with that spec recently. A guest that reboots has not crashed, unless it keeps doing so.
+    pub fn crashed_in_update(&self, id: &InstanceId) -> Option<&Placement> {
+        let placement = self.observed_placement(id).filter(|placement| placement.consecutive_exits > 0)?;
+        let instance = &self.instances[id];
+        let is_updated = self.rollout(&id.vm)?.phase == RolloutPhase::Progressing
+            && instance.replica_phase().has_started()
+            && placement.matches_spec(id, &self.vm(&id.vm)?.spec);
+        let has_crashed = placement.is_in_crash_loop() || instance.last_exit().is_none_or(|exit| !exit.is_success());
+        (is_updated && has_crashed && !placement.is_finished()).then_some(placement)
     }
 }

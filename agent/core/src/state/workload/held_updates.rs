@@ -179,7 +179,7 @@ impl State {
         let is_waiting = self.rollouts.get(name).is_some_and(|rollout| {
             matches!(rollout.phase, RolloutPhase::Waiting | RolloutPhase::OnRestart) && rollout.hold.is_none()
         });
-        if is_waiting && !self.restarts_instances(name, declared) {
+        if is_waiting && !self.needs_rollout(name, declared) {
             self.finish_rollout(name);
         }
     }

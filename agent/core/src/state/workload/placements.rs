@@ -323,9 +323,10 @@ impl State {
 
     /// Applies a node's report on one instance. A report for another generation or from another node is stale and
     /// is ignored.
-    fn report_vm(&mut self, node: NodeId, report: &VmReport, at: Timestamp) {
+    pub(in crate::state) fn report_vm(&mut self, node: NodeId, report: &VmReport, at: Timestamp) {
         let id = &report.instance;
         let tracks_restarts = self.level() >= Some(ROLLOUTS_SINCE);
+        let rolls_out_checks = self.rolls_out_checks();
         let Some(instance) = self.instances.get_mut(id) else { return };
         let Some(placement) = instance.placement.as_mut() else { return };
         if placement.node != node || placement.unit.generation != report.generation {
@@ -350,6 +351,10 @@ impl State {
         // A restart resets the phase's start time even if the phase is unchanged.
         if placement.phase != report.phase || (tracks_restarts && report.restarts > placement.restarts) {
             placement.phase_since = at;
+        }
+        // A guest that restarts while it awaits a new check has to boot, and is no longer the one that was ready.
+        if rolls_out_checks && report.restarts > placement.restarts {
+            placement.keeps_running = false;
         }
         let mut is_changed = update_from_report(placement, report);
 

@@ -9,8 +9,8 @@
 //!
 //! The last known good spec, which all instances ran, is stored beside the newest. An instance that is placed again
 //! before its update uses the good spec, and a failed release is not retried until it changes. An instance with data
-//! is never rolled back automatically, because the newer guest may have changed its data. After a rollout completes,
-//! the previous spec is kept for manual rollback.
+//! is never rolled back automatically to another guest, because the newer one may have changed its data. After a rollout
+//! completes, the previous spec is kept for manual rollback.
 //!
 //! The leader drives the steps; see `schedule::maintenance::rollouts`. Rollouts require feature level 3. At earlier levels, all
 //! instances of a VM are replaced at once.
@@ -22,6 +22,7 @@ use blixard_model::types::{InstanceId, Timestamp, VmName};
 
 use crate::state::packed::Packed;
 use crate::state::replay::levels::{RELEASES_SINCE, ROLLOUTS_SINCE};
+use crate::state::workload::check_updates::with_checks_of;
 use crate::state::workload::root_volume::RootVolumeSpec;
 use crate::state::workload::vms::unknown;
 use crate::state::{EventKind, Instance, Placement, RolloutEvent, State, Vm};
@@ -97,7 +98,7 @@ impl State {
         both.is_some_and(|(rollout, instance)| rollout.holds_back(instance))
     }
 
-    /// Ends any rollout of a changed VM, and starts a new one if the change would restart an instance.
+    /// Ends any rollout of a changed VM, and starts a new one if the change needs it.
     pub(in crate::state) fn roll_out(&mut self, name: &VmName, before: Option<&Vm>, vm: Option<&Vm>, at: Timestamp) {
         if before.map(|vm| &vm.spec) == vm.map(|vm| &vm.spec) {
             return;
@@ -126,7 +127,7 @@ impl State {
         }
     }
 
-    /// Starts the rollout from the spec `before` to that of `vm`, unless no instance has to restart. `interrupted` is
+    /// Starts the rollout from the spec `before` to that of `vm`, unless no instance needs one. `interrupted` is
     /// the rollout that this change has ended.
     fn begin_rollout(&mut self, name: &VmName, before: &VmSpec, vm: &Vm, interrupted: Option<Rollout>, at: Timestamp) {
         let at_stake =
@@ -146,8 +147,8 @@ impl State {
             (_, Some(rollout)) => rollout.last_good,
             (_, None) => self.with_running_runners(name, before),
         };
-        if !drops_root_volume && (!vm.running || !self.restarts_instances(name, &vm.spec)) {
-            if last_good.runners != vm.spec.runners {
+        if !drops_root_volume && (!vm.running || !self.needs_rollout(name, &vm.spec)) {
+            if self.is_rollback_target(&last_good, &vm.spec) {
                 self.set_previous_spec(name, &last_good);
             }
             return;
@@ -155,6 +156,8 @@ impl State {
 
         let phase = match vm.spec.update_policy.unwrap_or_else(|| self.settings().update_policy) {
             _ if drops_root_volume => RolloutPhase::Waiting,
+            // Only the checks change, and a policy defers only restarts.
+            _ if !self.restarts_instances(name, &vm.spec) => RolloutPhase::Progressing,
             UpdatePolicy::Rolling | UpdatePolicy::Live => RolloutPhase::Progressing,
             UpdatePolicy::OnRestart => RolloutPhase::OnRestart,
             UpdatePolicy::Manual => RolloutPhase::Waiting,
@@ -191,17 +194,11 @@ impl State {
         let Some(rollout) = self.rollouts.get(name) else { return false };
 
         let is_kept = match rollout.phase {
-            RolloutPhase::Probation => {
-                // New checks need no rollout, so they must not end the probation of the same guest.
-                let with_new_checks = VmSpec {
-                    ready: spec.ready.clone(),
-                    live: spec.live.clone(),
-                    checks: spec.checks,
-                    ..before.clone()
-                };
-                with_new_checks.is_same_release(spec)
+            // New checks that get no rollout must not end the probation of the same guest.
+            RolloutPhase::Probation if !self.rolls_out_checks() => with_checks_of(before, spec).is_same_release(spec),
+            RolloutPhase::Probation | RolloutPhase::Halted | RolloutPhase::RollingBack | RolloutPhase::RolledBack => {
+                before.is_same_release(spec)
             }
-            RolloutPhase::Halted | RolloutPhase::RollingBack | RolloutPhase::RolledBack => before.is_same_release(spec),
             RolloutPhase::Progressing => before.is_same_release(spec) && before.update_policy == spec.update_policy,
             // A host would refuse the same runners again.
             RolloutPhase::Waiting | RolloutPhase::OnRestart => rollout.hold.is_some() && before.runners == spec.runners,
@@ -267,9 +264,10 @@ impl State {
         let name = &failed.vm;
         let reason: String = format!("{failed} {why}").chars().take(MAX_REASON_CHARS).collect();
 
-        let has_data =
-            self.vm(name).is_some_and(|vm| self.may_change_data(&vm.spec)) || self.may_change_data(&rollout.last_good);
-        if has_data && !self.adds_unused_root_volume(name, &rollout) {
+        let declared = self.vm(name).map(|vm| vm.spec);
+        let has_data = declared.iter().chain([&rollout.last_good]).any(|spec| self.may_change_data(spec));
+        let keeps_guests = declared.is_some_and(|spec| self.changes_only_checks(name, &rollout.last_good, &spec));
+        if has_data && !keeps_guests && !self.adds_unused_root_volume(name, &rollout) {
             self.record_rollout_event(name, RolloutEvent::Halted { why: reason.clone() });
             self.set_rollout(name, Rollout { phase: RolloutPhase::Halted, reason, ..rollout });
         } else {
@@ -333,21 +331,21 @@ impl State {
         }
     }
 
-    /// Rolls a VM back to its previous spec at a user's request.
-    pub(in crate::state) fn roll_back(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
-        let vm = self.vm(name).ok_or_else(|| unknown(name))?;
+    /// Checks whether a user can roll back the VM `name` now. `vm` is its declaration.
+    ///
+    /// # Errors
+    /// Returns the refusal that the request would get.
+    pub fn check_rollback(&self, name: &VmName, vm: &Vm) -> Result<(), Refusal> {
         if self.orders_runners() {
             // An absent host may run a later release than the restored state shows, and its report would cancel this.
             self.check_none_absent()?;
         }
         if self.is_behind_its_data(name) {
-            // The declared spec is itself the earlier one, and has waited for this request.
-            self.request_runners(name, &vm.spec, at);
-            self.continue_rollout(name, &vm.spec, self.rollouts[name].clone(), at);
-            return Ok(Reply::Done);
+            return Ok(());
         }
 
-        if let Some(known) = self.rollouts.get(name).filter(|known| known.target(&vm.spec) == &known.last_good) {
+        let rollout = self.rollouts.get(name);
+        if let Some(known) = rollout.filter(|known| known.target(&vm.spec) == &known.last_good) {
             let vm = name.clone();
             return Err(if known.hold.is_some() {
                 Refusal::NoRollbackTarget { vm }
@@ -355,11 +353,23 @@ impl State {
                 Refusal::AlreadyRolledBack { vm }
             });
         }
-        let last_good = match self.rollback_spec(name) {
-            Some(spec) if vm.running => VmSpec { disk_limits: vm.spec.disk_limits, ..spec },
-            _ => return Err(Refusal::NoRollbackTarget { vm: name.clone() }),
-        };
+        let has_target = rollout.is_some() || self.previous_specs.contains_key(name);
+        if vm.running && has_target { Ok(()) } else { Err(Refusal::NoRollbackTarget { vm: name.clone() }) }
+    }
 
+    /// Rolls a VM back to its previous spec at a user's request.
+    pub(in crate::state) fn roll_back(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
+        let vm = self.vm(name).ok_or_else(|| unknown(name))?;
+        self.check_rollback(name, &vm)?;
+        if self.is_behind_its_data(name) {
+            // The declared spec is itself the earlier one, and has waited for this request.
+            self.request_runners(name, &vm.spec, at);
+            self.continue_rollout(name, &vm.spec, self.rollouts[name].clone(), at);
+            return Ok(Reply::Done);
+        }
+
+        let target = self.rollback_spec(name).expect("the rollback was checked above");
+        let last_good = VmSpec { disk_limits: vm.spec.disk_limits, ..target };
         self.request_runners(name, &last_good, at);
         self.retry_refused(name);
         let phase = RolloutPhase::RollingBack;
@@ -395,8 +405,8 @@ impl State {
         let Some(finished) = self.rollouts.remove(name) else { return };
         let Some(vm) = self.vm(name) else { return };
         self.dirty.rollouts.insert(name.clone());
-        // A change that was reverted mid-rollout leaves no different runner to roll back to.
-        if vm.spec.runners != finished.last_good.runners {
+        // A change that was reverted mid-rollout leaves nothing to roll back to.
+        if self.is_rollback_target(&finished.last_good, &vm.spec) {
             self.set_previous_spec(name, &finished.last_good);
         }
         let has_probation = self.instances_of(name).any(|(_, instance)| instance.replica_phase().probation().is_some());

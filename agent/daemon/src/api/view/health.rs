@@ -1,34 +1,35 @@
-//! The problems that an instance's state alone does not show: a crash loop, a liveness check that is paused, and a
-//! readiness check that is advisory.
+//! The problems that an instance's state alone does not show: a crash loop, a crash during an update, a liveness check
+//! that is paused, and a readiness check that is advisory.
 
-use blixard_core::state::{Instance, Placement};
+use blixard_core::state::{Instance, Placement, State};
 use blixard_model::health::Health;
-use blixard_model::types::{Exit, HealthCheck};
-use blixard_model::unit::CrashLoop;
+use blixard_model::types::{Exit, HealthCheck, InstanceId};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::InstanceState;
 
-pub const fn is_in_crash_loop(placement: &Placement) -> bool {
-    placement.consecutive_exits >= CrashLoop::REPORTED_EXITS
-}
-
 /// Returns the problem of an instance. `of_state` is the problem that follows from its state.
 ///
 /// A crash loop has one code, whether the guest is up or down at the moment.
-pub fn problem(shown: &proto::Instance, instance: &Instance, of_state: Option<Problem>) -> Option<Problem> {
+pub fn problem(state: &State, id: &InstanceId, shown: &proto::Instance, of_state: Option<Problem>) -> Option<Problem> {
+    let instance = &state.instances()[id];
     let Some(placement) = &instance.placement else { return of_state };
     let name = &shown.name;
     let exits = placement.consecutive_exits;
     let cause = instance.last_exit().map_or_default(|exit| format!(" (last exit: {exit})"));
     let problem = |code, message, hint| Some(Problem::new(code, Subject::Instance(name), message, hint));
     match shown.state() {
-        Some(InstanceState::Running) if is_in_crash_loop(placement) => problem(
+        Some(InstanceState::Running) if placement.is_in_crash_loop() => problem(
             ProblemCode::InstanceCrashLoop,
             format!("{name} is in a crash loop: it is running now, but has exited {exits} times in a row{cause}"),
             format!("see `blixard logs {name}`; the problem clears after ten minutes without an exit"),
         ),
-        Some(InstanceState::Starting | InstanceState::Unready) if is_in_crash_loop(placement) => {
+        Some(InstanceState::Running) if state.crashed_in_update(id).is_some() => problem(
+            ProblemCode::InstanceCrashLoop,
+            format!("{name} has crashed during its update, and is running again{cause}"),
+            format!("see `blixard logs {name}`; to undo the update, run `blixard vm rollback {}`", id.vm),
+        ),
+        Some(InstanceState::Starting | InstanceState::Unready) if placement.is_in_crash_loop() => {
             of_state.and_then(|known| problem(ProblemCode::InstanceCrashLoop, known.message, known.hint))
         }
         // systemd reports a runner that exits at once only as a failed start.
@@ -71,4 +72,63 @@ pub fn explained(instance: &Instance, declared: Option<&HealthCheck>) -> String 
         None => String::new(),
     };
     format!("its readiness check {check} is only advisory, because the guest has not proven that it can pass{result}")
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_model::command::{Command, InstancePhase, ManifestOrigin, NodeInfo, RolloutStep, VmReport};
+    use blixard_model::manifest::{Manifest, VmSpec};
+    use blixard_model::types::{Failover, Generation, Hash, Hypervisor, NodeId, NodeRole, Resources, Timestamp};
+    use blixard_testkit::fixture::{self, SEALED_KEY, store_path};
+
+    use super::*;
+
+    const NODE: NodeId = NodeId(1);
+
+    fn declare(release: &str) -> Command {
+        let plain = VmSpec::new(vec![store_path(release)], "x86_64-linux", Hypervisor::Qemu, 1, 128);
+        let web = VmSpec { kvm: false, failover: Failover::Manual, ..plain };
+        let manifest = Manifest::new([("web".parse().unwrap(), web)].into()).unwrap();
+        Command::OfferManifest { manifest, from: ManifestOrigin::User("admin".to_owned()) }
+    }
+
+    /// Returns the problem of an updated replica that runs again after this many exits.
+    fn problem_after(exits: u32, last_exit: Exit) -> Option<Problem> {
+        let host = || fixture::host(1, NodeRole::Server);
+        let resources = Resources { cpus: 4, memory_mib: 4096, disk_mib: 0 };
+        let info = NodeInfo { hypervisors: vec![Hypervisor::Qemu], ..NodeInfo::new(resources, "x86_64-linux") };
+        let id: InstanceId = "web-0".parse().unwrap();
+        let place = |generation| Command::Place { instance: id.clone(), node: NODE, generation };
+        let report = VmReport {
+            instance: id.clone(),
+            generation: Generation(2),
+            phase: InstancePhase::Running,
+            restarts: exits,
+            message: String::new(),
+            ends: exits,
+            last_exit: Some(last_exit),
+            mobility: None,
+            finding: None,
+        };
+
+        let mut commands = fixture::found([host()].into_iter(), 1, &SEALED_KEY);
+        commands.extend([
+            fixture::register(NODE, host(), info, Hash::of(b"a boot")),
+            declare("old"),
+            place(Generation(1)),
+            declare("new"),
+            Command::StepRollout { vm: id.vm.clone(), began: Timestamp(0), step: RolloutStep::Update(0) },
+            place(Generation(2)),
+            Command::Report { node: NODE, vms: vec![report], tasks: Vec::new() },
+        ]);
+        let shown =
+            proto::Instance { name: id.to_string(), state: InstanceState::Running.to_string(), ..<_>::default() };
+        problem(&fixture::initial_state(commands), &id, &shown, None)
+    }
+
+    #[test]
+    fn an_updated_replica_is_a_problem_from_its_first_crash() {
+        assert!(problem_after(1, Exit::Exited(1)).is_some_and(|found| found.is(ProblemCode::InstanceCrashLoop)));
+        assert_eq!(problem_after(1, Exit::Exited(0)), None, "a guest may reboot");
+    }
 }

@@ -256,7 +256,7 @@ impl<'a> InstanceViewer<'a> {
         if report_as == ReportAs::Nothing || (is_leaving && seen.unrecorded(state, id).is_none()) {
             return None;
         }
-        health::problem(shown, inner, instance_problems::of_state(shown, report_as))
+        health::problem(state, id, shown, instance_problems::of_state(shown, report_as))
     }
 }
 

@@ -9,7 +9,6 @@ use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::RolloutPhase as ShownPhase;
 
-use super::health::is_in_crash_loop;
 use super::maintenance::shortfall_text;
 use super::{count, held_updates};
 
@@ -95,7 +94,7 @@ pub fn root_volume_hint(vm: &VmName) -> String {
 /// Returns whether a replica has become ready with the rollout's target, and has not failed since.
 fn is_ready(instance: &Instance) -> bool {
     let has_failed = instance.placement.as_deref().is_some_and(|placement| {
-        is_in_crash_loop(placement)
+        placement.is_in_crash_loop()
             || matches!(placement.health(), Health::Starting | Health::Unready | Health::Exited(_))
     });
     matches!(instance.replica_phase(), ReplicaPhase::Ready { .. }) && !has_failed
@@ -120,6 +119,7 @@ fn describe(state: &State, vm: &VmName, wait: &RolloutWait) -> (String, Option<S
             .desired_runner(id)
             .and_then(|runner| describe_fetch(state, id, runner))
             .unwrap_or_else(|| (format!("{id} to become ready"), None)),
+        RolloutWait::Recovery(id) => (format!("{id} to keep running after its last crash"), None),
         RolloutWait::Comparison(id, runner) => describe_fetch(state, id, runner.clone())
             .unwrap_or_else(|| (format!("the host of {id} to examine its new runner"), None)),
         RolloutWait::Slot(_, node) => (format!("other updates on {}", state.name_of(*node)), None),

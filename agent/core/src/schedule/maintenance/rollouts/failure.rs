@@ -7,7 +7,7 @@ use blixard_model::types::{InstanceId, Timestamp};
 
 use super::{PLACEMENT_TIMEOUT_MS, Rollouts};
 use crate::schedule::{Capacity, PlacementChange};
-use crate::state::{Instance, Placement, ReplicaPhase, RolloutPhase, UpdateStart};
+use crate::state::{Instance, Placement, ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
 
 /// An instance that exits this many times after its update fails the rollout.
 const MAX_EXITS: u32 = 3;
@@ -26,7 +26,7 @@ impl Rollouts<'_> {
         id: &InstanceId,
         instance: &Instance,
         spec: &VmSpec,
-        phase: RolloutPhase,
+        rollout: &Rollout,
     ) -> Option<String> {
         let (start, prior_restarts) = match instance.replica_phase() {
             ReplicaPhase::Updating(start) => (Some(start), start.prior_restarts),
@@ -44,7 +44,7 @@ impl Rollouts<'_> {
             return None;
         }
         let is_on_probation = changed_on_probation(instance, placement, spec);
-        if phase == RolloutPhase::Probation && !is_on_probation {
+        if rollout.phase == RolloutPhase::Probation && !is_on_probation {
             return None;
         }
 
@@ -58,8 +58,23 @@ impl Rollouts<'_> {
             }
             _ if exits >= MAX_EXITS => Some(format!("exited {exits} times")),
             (_, Some(exit)) => Some(format!("crashed soon after it became ready: {exit}")),
+            _ if placement.health() == Health::Reconfiguring && spec.ready != rollout.last_good.ready => {
+                self.new_check_timeout(placement, spec, start)
+            }
             _ => self.timeout(placement, spec, start, is_on_probation),
         }
+    }
+
+    /// Returns why a guest that was ready has failed its new check for too long. It needs no time to fetch or to boot.
+    fn new_check_timeout(&self, placement: &Placement, spec: &VmSpec, start: Option<UpdateStart>) -> Option<String> {
+        let timeout_seconds = UNREADY_TIMEOUT_MS / 1000 + spec.checks.ready.timeout().as_secs();
+        if self.counted_ms(placement, start, placement.placed_at) < timeout_seconds * 1000 {
+            return None;
+        }
+
+        let message = &placement.message;
+        let colon = if message.is_empty() { "" } else { ": " };
+        Some(format!("was not ready {timeout_seconds} s after its check changed{colon}{message}"))
     }
 
     /// Returns whether an instance's probation has yet to end, or to reach a verdict.
