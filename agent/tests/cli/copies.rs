@@ -203,6 +203,8 @@ async fn an_in_sync_copy_is_verified_and_takes_over_once_the_primary_is_confirme
     cluster.until("status", "replica on beta: in sync").await;
     let warning = "beta is the standby of db-0, which cannot fail over until beta is uncordoned";
     assert_says(&cluster.run("node drain beta --dry-run").await, 0, &[warning]);
+    let warning = "alpha becomes the standby of db-0, which cannot fail over until alpha is uncordoned";
+    assert_says(&cluster.run("node drain alpha --dry-run").await, 0, &[warning]);
 
     let listener = UnixListener::bind(cluster.run_dir(ALPHA).relay_socket()).unwrap();
     for (differing_bytes, code, outcome) in [(0, 0, "4096 bytes were not compared"), (1, 1, "data.img on beta differs")]
@@ -217,8 +219,12 @@ async fn an_in_sync_copy_is_verified_and_takes_over_once_the_primary_is_confirme
             busy_bytes: 4096,
         });
         let line = serde_json::to_string(&result).unwrap() + "\n";
-        accept(&listener, &ControlRequest::Verify(db())).await.write_all(line.as_bytes()).await.unwrap();
+        let mut request = accept(&listener, &ControlRequest::Verify(db())).await;
+        cluster.until("status", "verify-standby of db-0 on alpha").await;
+        request.write_all(line.as_bytes()).await.unwrap();
         assert_says(&finish(verifying).await, code, &[outcome]);
+        // A job that its command has seen end is no longer in progress.
+        assert_says(&cluster.run("status --json").await, 0, &[r#""volumeJobs":[]"#]);
         assert_eq!(finish(job).await.code, code);
     }
 
@@ -231,6 +237,22 @@ async fn an_in_sync_copy_is_verified_and_takes_over_once_the_primary_is_confirme
     cluster.until("status", "waiting for beta to sync and close its copy").await;
     cluster.take_over(BETA).await;
     cluster.until("status", "db-0 on beta, replica on alpha: out of sync").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_step_towards_the_restore_of_a_lost_hosts_volumes_names_the_next() {
+    const RESTORE: &str = "restore a backup with `blixard volume restore db-0 --restart --on HOST`";
+    let mut cluster = Cluster::start(1).await;
+    cluster.stop(ALPHA).await;
+    cluster.wait_until_lost().await;
+
+    let refused = ["its volumes are on alpha, which is unreachable", "`blixard node confirm-dead alpha`, and repeat"];
+    for line in ["volume restore db --restart", "volume rollback db --restart"] {
+        assert_says(&cluster.run(line).await, 2, &refused);
+    }
+    assert_says(&cluster.run("node confirm-dead alpha").await, 0, &[RESTORE]);
+    let pending = cluster.until("status", "db-0 is pending").await;
+    assert_says(&pending, 1, &["its volumes are on alpha, which is confirmed dead", RESTORE]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
