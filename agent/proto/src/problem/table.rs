@@ -140,8 +140,7 @@ problems! {
     ClockSkew = "clock-skew", Notice, Alone, Fault, rule: HostWarning;
 
     /// In the last minute, two syncs of the server's Raft log in a row took 0.3 seconds or more, or one took 2 seconds.
-    /// An idle cluster writes nothing; `blixard doctor` then tests the disks. See the
-    /// [limits](requirements.md#slow-disks-and-links).
+    /// See the [limits](requirements.md#slow-disks-and-links).
     DiskSlow = "disk-slow", Notice, Alone, Transient;
 
     /// For 10 seconds, every request from the host to the named servers took 150 ms or more, or failed between two
@@ -290,7 +289,7 @@ problems! {
     /// A [disk with volumes](volumes.md#failed-disks) returns IO errors, or is read-only.
     DiskFailed = "disk-failed", Error, Alone, Fault, family: Disk;
 
-    /// A disk with volumes [hangs](volumes.md#failed-disks).
+    /// The disk with the host's VMs [hangs](volumes.md#failed-disks).
     DiskHanging = "disk-hanging", Error, Alone, Fault, family: Disk;
 
     /// The instance's [shared storage](shared-storage.md#a-missing-or-hanging-mount) is missing or hangs on its host.
