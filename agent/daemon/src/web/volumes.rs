@@ -104,11 +104,15 @@ async fn finish(api: &AuthenticatedApi, mut job: proto::VolumeJob) -> Result<pro
     };
     let late = |_| Status::deadline_exceeded(format!("the host has not responded in {} s", LISTING_TIMEOUT.as_secs()));
     tokio::time::timeout(LISTING_TIMEOUT, polling).await.map_err(late)??;
-    match job.state() {
-        Some(JobState::Succeeded) => Ok(job),
-        _ if job.hint.is_empty() => Err(Status::failed_precondition(job.message)),
-        _ => Err(Status::failed_precondition(format!("{}; hint: {}", job.message, job.hint))),
+    if job.state() == Some(JobState::Succeeded) {
+        return Ok(job);
     }
+
+    // A warning may say where the backups are that the job has not found.
+    let mut parts = vec![job.message];
+    parts.extend(job.warnings);
+    parts.extend((!job.hint.is_empty()).then(|| format!("hint: {}", job.hint)));
+    Err(Status::failed_precondition(parts.join("; ")))
 }
 
 pub(super) async fn plan(api: &AuthenticatedApi, spec: &proto::VolumeJobSpec) -> Result<OperationPlan, Status> {
