@@ -423,8 +423,7 @@ fn a_replica_on_a_host_that_has_just_returned_is_not_relied_on() {
     let mut fixture = running(2, &[("web", VmSpec { notifies: true, ..vm("a", 2) })]);
     fixture.decide(Command::SetNodeAlive { node: NodeId(2), alive: false });
     set(&mut fixture, 1, Availability::Draining);
-    fixture.start_agent(2, NEXT_BOOT);
-    fixture.report("web-1", InstancePhase::Running);
+    fixture.decide(Command::SetNodeAlive { node: NodeId(2), alive: true });
     fixture.run_after(1);
     assert_eq!(stopping(&fixture), [""; 0]);
     fixture.run_after(10);

@@ -124,10 +124,13 @@ fn a_check_that_changes_on_probation_is_rolled_out_too() {
 fn a_guest_is_neither_restarted_nor_killed_for_a_new_check_unless_it_has_restarted_since() {
     let timed = |port| VmSpec { start_timeout_seconds: 5.try_into().ok(), ..checked(port) };
     let mut fixture = running(&timed(80));
+    fixture.report_restarts("web-0", 1);
     let before = fixture.placement("web-0").unwrap();
     declare(&mut fixture, &timed(81));
+    // The host's count continues, and includes the restart from before the change.
+    fixture.report_exits("web-0", 1);
 
-    let unit = ObservedVm { phase: UnitPhase::Running, installed: Some(before.unit), restarts: 0, last_exit: None };
+    let unit = ObservedVm { phase: UnitPhase::Running, installed: Some(before.unit), restarts: 1, last_exit: None };
     let unready = Unready { why: "no response".to_owned(), was_ready: false, serves: None, is_unreached: false };
     let observed = Observed {
         armed: Some(before.epoch),
@@ -140,6 +143,6 @@ fn a_guest_is_neither_restarted_nor_killed_for_a_new_check_unless_it_has_restart
     assert!(actions.iter().all(|action| is_in_place(&action.change)), "{actions:?}");
     assert_eq!(starting(before.node, &fixture.state, &observed)[&id("web-0")], None);
 
-    fixture.report_exits("web-0", 1);
+    fixture.report_exits("web-0", 2);
     assert!(starting(before.node, &fixture.state, &observed)[&id("web-0")].is_some());
 }
