@@ -12,7 +12,7 @@ use crate::power_off::ApiTransport;
 /// Starts `vm`, including the instances that have exited. Its other instances are not affected.
 ///
 /// # Errors
-/// An instance stays down, or stays paused.
+/// An instance stays down, or a user has paused it.
 pub async fn start_vm(client: &ApiClient<impl ApiTransport>, vm: &str) -> Result<(), Status> {
     let mut client = client.clone();
 
@@ -53,12 +53,11 @@ fn check_reachable(instances: &[proto::Instance], vm: &str) -> Result<(), Status
     }
 }
 
-/// Fails if an instance is paused. A start does not end a pause, which someone may rely on.
+/// Fails if a user has paused an instance. A start does not end that pause, which someone may rely on.
 fn check_not_paused(instances: &[proto::Instance], vm: &str) -> Result<(), Status> {
-    match instances.iter().find(|instance| instance.vm == vm && instance.state() == Some(InstanceState::Paused)) {
+    match instances.iter().find(|instance| instance.vm == vm && instance.is_paused_by_user) {
         Some(proto::Instance { name, .. }) => Err(Status::failed_precondition(format!(
-            "cannot start {name}: the instance is paused\n\
-             hint: run `blixard vm resume {name}`; `blixard explain {name}` shows why it is paused"
+            "cannot start {name}: a user has paused it\nhint: run `blixard vm resume {name}`"
         ))),
         None => Ok(()),
     }
@@ -85,9 +84,13 @@ mod tests {
     }
 
     #[test]
-    fn a_start_of_a_paused_guest_fails_and_advises_a_resume() {
-        let instances = [("app", InstanceState::Paused), ("db", InstanceState::Running)].map(|(vm, state)| {
-            proto::Instance { name: format!("{vm}-0"), vm: vm.into(), state: state.to_string(), ..<_>::default() }
+    fn a_start_fails_only_for_a_guest_that_a_user_has_paused() {
+        let instances = [("app", true), ("db", false)].map(|(vm, is_paused_by_user)| proto::Instance {
+            name: format!("{vm}-0"),
+            vm: vm.into(),
+            state: InstanceState::Paused.to_string(),
+            is_paused_by_user,
+            ..<_>::default()
         });
         let refusal = check_not_paused(&instances, "app").unwrap_err();
         assert!(refusal.message().contains("hint: run `blixard vm resume app-0`"), "{refusal}");

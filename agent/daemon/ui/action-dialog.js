@@ -71,6 +71,8 @@ function ActionDialog({ name, action, subjects, onClose }) {
     if (!result) return [html`<b>${label}</b>`, plan && planLines(plan), problem(error)];
     return html`<b>${label}</b> ${badge(RESULT_TONES[result.state], result.state)} ${resultText(result)}`;
   });
+  // A single action has a text while it waits for its runner or for the disruption budget.
+  const hasUnsent = isSending && (!isSingle || Boolean(results[0]?.text));
   // "Cancel" would be ambiguous beside "Cancel job".
   const dismissal = isFinished || isSending || name.startsWith("cancel-") ? "Close" : "Cancel";
   const target = isSingle ? subjects[0].label : `${subjects.length} VMs`;
@@ -80,14 +82,15 @@ function ActionDialog({ name, action, subjects, onClose }) {
     <form onSubmit=${submit}>
       <h2>${heading}?</h2>
       <p>${action.effect}</p>
-      ${hasTurns(requests) && !isFinished && html`<p>Replicas of a VM go one after the other, for as long as this dialog stays open.</p>`}
+      ${hasTurns(requests) && !isFinished && html`<p>Replicas of a VM go one after the other.</p>`}
       ${action.risk && html`<p class="bad words">${action.risk}</p>`}
       ${name === "move" && html`<${TargetPicker} subjects=${subjects} value=${to} onChange=${setTo} disabled=${isSending || isFinished} />`}
       <div class="stack" role="status">${isSingle ? items : lines(items)}${isPlanning && "Computing the plan…"}</div>
       ${action.requiresName && html`<${NameField} name=${subjects[0].label} onInput=${setTyped} />`}
+      ${hasUnsent && html`<p>Keep this dialog open. Closing it drops what the cluster has not accepted yet.</p>`}
       <div class="row">
         ${isRefused && html`<button type="button" onClick=${() => setAttempt(attempt + 1)}>Plan again</button>`}
-        <button type="button" class="last" autofocus=${action.requiresName} onClick=${close}>${dismissal}</button>
+        <button type="button" class="last" autofocus=${action.requiresName} onClick=${close}>${hasUnsent ? "Abort" : dismissal}</button>
         ${!isFinished && html`<button class="first" disabled=${isBlocked}>${action.title}</button>`}
       </div>
     </form>

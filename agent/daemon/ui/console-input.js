@@ -22,7 +22,9 @@ export async function followGuest(instance, kind, signal, attach, setRemark) {
     const shown = cluster.instances.get(instance);
     if (!shown || ["stopped", "failed"].includes(shown.state)) break;
 
-    if (isFirst || hasGuest(shown)) {
+    // Without status updates, the VM may have stopped long ago.
+    const isCurrent = !connection.fault && !document.hidden;
+    if (isFirst || (isCurrent && hasGuest(shown))) {
       const attempt = new AbortController();
       const opening = openStream(`instances/${instance}/${kind}`, AbortSignal.any([signal, attempt.signal]));
       const output = await opening.catch((error) => {

@@ -120,7 +120,7 @@ function summary(shown) {
     ${badge(instanceTone(shown), stateOf(shown))}
     ${node && html`<span>on ${hostLink(node)}${shown.since > 0 && `, for ${since(shown.since)}`}</span>`}
     <div class="row last">
-      ${state === "paused" && actionButton("resume", subjects)}
+      ${shown.is_paused_by_user && actionButton("resume", subjects)}
       ${["running", "unready"].includes(state) && actionButton("pause", subjects)}
       ${node && actionButton("restart", subjects)}
       ${(node || volumes_host) && actionButton(isMoving ? "cancel-move" : "move", subjects)}

@@ -196,6 +196,7 @@ type Instance = {
   previous_node: string;
   is_in_crash_loop: boolean;
   can_roll_back: boolean;
+  is_paused_by_user: boolean;
 };
 
 type InstanceDetails = {

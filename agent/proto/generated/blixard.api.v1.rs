@@ -456,6 +456,9 @@ pub struct Instance {
     /// Whether `blixard vm rollback` of the instance's VM would be accepted now.
     #[prost(bool, tag = "40")]
     pub can_roll_back: bool,
+    /// Whether the state is paused because of a user. The pause of a backup or of a disk fault ends on its own.
+    #[prost(bool, tag = "41")]
+    pub is_paused_by_user: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -274,9 +274,14 @@ async fn restore(api: &AuthenticatedApi, point: &Point) -> Result<proto::VolumeJ
 /// volumes is dead: only a start gives it another.
 fn restore_restarts(status: &proto::StatusReply, instance: &str) -> bool {
     let Some(shown) = status.instances.iter().find(|shown| shown.name == instance) else { return false };
-    let is_stopped = shown.state() == Some(InstanceState::Stopped) && shown.node.is_empty();
+    let may_be_stopped = match shown.state() {
+        Some(InstanceState::Stopped) => shown.node.is_empty(),
+        // These states hide whether a user has stopped the VM. If not, the job is refused, which does no harm.
+        Some(InstanceState::Stopping | InstanceState::Unknown) => true,
+        _ => false,
+    };
     let home = status.nodes.iter().find(|node| node.name == shown.volumes_host);
-    !is_stopped || home.is_some_and(|home| home.lease() == Some(LeaseState::Dead))
+    !may_be_stopped || home.is_some_and(|home| home.lease() == Some(LeaseState::Dead))
 }
 
 #[cfg(test)]
@@ -294,6 +299,8 @@ mod tests {
         for (state, node, is_dead, restarts) in [
             (InstanceState::Running, "alpha", false, true),
             (InstanceState::Stopped, "alpha", false, true),
+            (InstanceState::Stopping, "alpha", false, false),
+            (InstanceState::Unknown, "alpha", false, false),
             (InstanceState::Stopped, "", false, false),
             (InstanceState::Stopped, "", true, true),
         ] {

@@ -207,6 +207,7 @@ with subtest("a guest that a killed backup has paused is resumed"):
 with subtest("a backup and an operator each hold a guest, and the backup's hold ends with its owner without the agent"):
     hold_like_a_backup(far)
     wait_for("the reason", lambda: wait_for_state(alpha, far, "paused")["reason"], lambda seen: "backup" in seen)
+    alpha.succeed("blixard vm start db")
     assert "a backup or snapshot is copying" in alpha.fail(f"blixard vm resume {far} 2>&1")
     beta.succeed(is_paused, f"blixard vm pause {far}", "systemctl stop owner")
     beta.wait_until_fails(f"test -e /run/blixard/vms/{far}.backup-hold")

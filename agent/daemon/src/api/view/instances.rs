@@ -6,6 +6,7 @@ use std::ops::Bound;
 
 use blixard_core::schedule::{Capacity, DrainWaits, UnfitReason};
 use blixard_core::state::{CachedState, Instance, Owner, Placement, ReservedAddresses, StartBlocker, State};
+use blixard_model::health::Health;
 use blixard_model::manifest::VmSpec;
 use blixard_model::types::{Exit, InstanceId, NodeId, VmName};
 use blixard_proto::api::{self as proto, Problem};
@@ -180,6 +181,9 @@ impl<'a> InstanceViewer<'a> {
             runner: runner.map_or_default(ToString::to_string),
             next_runner: next_runner.as_ref().or(state.next_runner(id)).map_or_default(ToString::to_string),
             can_roll_back: vm.is_some_and(|vm| state.check_rollback(&id.vm, vm).is_ok()),
+            is_paused_by_user: condition.state == InstanceState::Paused
+                && placement.is_some_and(|placement| placement.health() == Health::Paused)
+                && !guest.is_some_and(|guest| guest.is_paused_for_backup || guest.awaits_mirror),
             outdated_hypervisor: migrations::outdated_hypervisor(state, id),
             guest_addresses: guest_addresses.filter(|address| !addresses.contains(address)).cloned().collect(),
             addresses,
