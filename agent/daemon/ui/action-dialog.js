@@ -4,7 +4,7 @@ import { render } from "preact";
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { hasTurns, performInTurn } from "./action-requests.js";
 import { AgentError, explain, post, request } from "./agent.js";
-import { cluster } from "./cluster.js";
+import { changes, cluster } from "./cluster.js";
 import { badge, html, lines, linked } from "./components.js";
 import { condition } from "./health.js";
 
@@ -41,7 +41,8 @@ function ActionDialog({ name, action, subjects, onClose }) {
   const hasTarget = name !== "move" || to !== "";
   const requests = subjects.map(({ fields }) => ({ action: name, to, ...fields }));
   const [attempt, setAttempt] = useState(0);
-  const plans = usePlans(action.plan && hasTarget ? requests : [], attempt);
+  const [era, setEra] = useState(cluster.era);
+  const plans = usePlans(action.plan && hasTarget ? requests : [], [attempt, era]);
   const isPlanning = Boolean(action.plan) && hasTarget && plans.length < subjects.length;
   const isRefused = action.plan === "required" && plans.some(({ error }) => error);
   const [typed, setTyped] = useState("");
@@ -51,6 +52,13 @@ function ActionDialog({ name, action, subjects, onClose }) {
   const [isSending, setSending] = useState(false);
   const isSingle = subjects.length === 1;
   const isFinished = !isSingle && !isSending && results.length === subjects.length;
+  // A plan is outdated once the quorum or the reachable hosts have changed.
+  useEffect(() => {
+    if (isSending || isFinished) return;
+    const update = () => setEra(cluster.era);
+    changes.addEventListener("change", update);
+    return () => changes.removeEventListener("change", update);
+  }, [isSending, isFinished]);
   // Closing the dialog stops before the next request.
   const closed = useRef(new AbortController()).current;
   useEffect(() => () => closed.abort(), []);
@@ -113,10 +121,10 @@ const resultText = ({ state, text }) =>
 
 /**
  * Returns the plans that have arrived for these requests, in their order.
- * @param {object[]} requests @param {number} attempt a change loads the plans again
+ * @param {object[]} requests @param {unknown[]} triggers a change loads the plans again
  */
-function usePlans(requests, attempt) {
-  const wanted = JSON.stringify([requests, attempt]);
+function usePlans(requests, triggers) {
+  const wanted = JSON.stringify([requests, triggers]);
   const [loaded, setLoaded] = useState({ wanted, plans: /** @type {Planned[]} */ ([]) });
   useEffect(() => {
     let isCurrent = true;

@@ -48,6 +48,8 @@ export async function performInTurn(bodies, signal, show) {
     }
 
     const begun = await send(body, signal, report);
+    // The replica may be going down, so the next must not. A refusal, in contrast, has changed nothing.
+    if (vm && results[place].text === UNKNOWN_OUTCOME) halted.add(vm);
     if (!begun || !vm || !vms.includes(vm, place + 1)) continue;
 
     while (!signal.aborted) {
