@@ -47,8 +47,8 @@ pub(super) fn checks<'a>(
 fn timeout(id: &InstanceId, placement: &Placement, observed: &Observed) -> Option<Duration> {
     let unit = &placement.unit;
     let has_passed_check = boot_check(unit).is_some() && !has_never_passed(id, observed);
-    // A guest that was ready until its check changed has started, and must not be killed for a wrong check.
-    let has_passed_earlier_check = placement.keeps_running && !observed.booting.contains(id);
+    // A guest that has passed an earlier check has started, and must not be killed for a wrong check.
+    let has_passed_earlier_check = placement.continues_a_guest() && !observed.booting.contains(id);
     if has_passed_check || has_passed_earlier_check {
         return None;
     }

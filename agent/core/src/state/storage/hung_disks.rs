@@ -46,7 +46,7 @@ impl State {
 
     /// Returns whether a placement has yet to run, and neither data nor a pin ties its instance to the node.
     fn may_recall(&self, id: &InstanceId, placement: &Placement) -> bool {
-        let follows_a_guest = placement.keeps_running || !placement.replaced_runners.is_empty();
+        let follows_a_guest = placement.continues_a_guest() || !placement.replaced_runners.is_empty();
         let has_run = placement.phase != InstancePhase::Starting || placement.consecutive_exits > 0 || follows_a_guest;
         let is_pinned = placement.constraints.host.is_some() || self.runs_everywhere(&id.vm);
         !has_run && !is_pinned && self.migration(id).is_none() && !self.may_have_volumes(id, placement)

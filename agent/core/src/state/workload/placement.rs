@@ -72,6 +72,9 @@ pub struct Placement {
     /// The runner for which the instance is stopping, if its update needs a new placement. The node may refuse that stop.
     #[serde(default, with = "format::since_12")]
     pub awaited_runner: Option<StorePath>,
+    /// Like `keeps_running`, for a guest that was unready. It has started, but gets no connections.
+    #[serde(default, with = "format::since_12")]
+    pub was_unready: bool,
 }
 
 impl Placement {
@@ -138,11 +141,18 @@ impl Placement {
         }
     }
 
+    /// Returns whether the guest had started before this generation, and has kept running.
+    pub fn continues_a_guest(&self) -> bool {
+        self.keeps_running || self.was_unready
+    }
+
     /// Records that the node has applied this generation. Returns whether the placement changed.
     pub(super) fn confirm(&mut self) -> bool {
         // After a live update, the hypervisor still runs from the runner that it was started with.
         let kept = self.replaced_runners.len().min(self.in_place.into());
-        let is_changed = std::mem::take(&mut self.keeps_running) || kept < self.replaced_runners.len();
+        let is_changed = self.continues_a_guest() || kept < self.replaced_runners.len();
+        self.keeps_running = false;
+        self.was_unready = false;
         self.replaced_runners = self.replaced_runners[..kept].into();
         is_changed
     }

@@ -158,12 +158,16 @@ impl State {
             uses_host: self.orders_runners().then_some(!spec.uses.is_empty()),
             is_refused: false,
             awaited_runner: None,
+            was_unready: false,
         };
 
         if self.level() >= Some(REPLACED_RUNNERS_SINCE)
             && let Some(before) = before
         {
             placement.inherit(before);
+            placement.was_unready = self.rolls_out_checks()
+                && (before.phase == InstancePhase::Unready || before.was_unready)
+                && before.unit.runner == placement.unit.runner;
             // A live update keeps the old runner in use, so it is ruled out if another VM is waiting for that runner.
             placement.in_place &= self.runners.get(&key_of(before.unit.runner.as_str())).is_none_or(|vm| *vm == id.vm);
         }
@@ -355,6 +359,7 @@ impl State {
         // A guest that restarts while it awaits a new check has to boot, and is no longer the one that was ready.
         if rolls_out_checks && report.restarts > placement.restarts {
             placement.keeps_running = false;
+            placement.was_unready = false;
         }
         let mut is_changed = update_from_report(placement, report);
 

@@ -58,14 +58,14 @@ impl Rollouts<'_> {
             }
             _ if exits >= MAX_EXITS => Some(format!("exited {exits} times")),
             (_, Some(exit)) => Some(format!("crashed soon after it became ready: {exit}")),
-            _ if placement.health() == Health::Reconfiguring && spec.ready != rollout.last_good.ready => {
+            (InstancePhase::Starting, _) if placement.continues_a_guest() && spec.ready != rollout.last_good.ready => {
                 self.new_check_timeout(placement, spec, start)
             }
             _ => self.timeout(placement, spec, start, is_on_probation),
         }
     }
 
-    /// Returns why a guest that was ready has failed its new check for too long. It needs no time to fetch or to boot.
+    /// Returns why a running guest has failed its new check for too long. It needs no time to fetch or to boot.
     fn new_check_timeout(&self, placement: &Placement, spec: &VmSpec, start: Option<UpdateStart>) -> Option<String> {
         let timeout_seconds = UNREADY_TIMEOUT_MS / 1000 + spec.checks.ready.timeout().as_secs();
         if self.counted_ms(placement, start, placement.placed_at) < timeout_seconds * 1000 {

@@ -146,3 +146,23 @@ fn a_guest_is_neither_restarted_nor_killed_for_a_new_check_unless_it_has_restart
     fixture.report_exits("web-0", 2);
     assert!(starting(before.node, &fixture.state, &observed)[&id("web-0")].is_some());
 }
+
+#[test]
+fn an_unready_guest_is_not_killed_for_another_check_that_fails_too() {
+    let timed = |port| VmSpec { start_timeout_seconds: 5.try_into().ok(), ..checked(port) };
+    let mut fixture = running(&timed(80));
+    fixture.report("web-0", InstancePhase::Unready);
+    let before = fixture.placement("web-0").unwrap();
+    declare(&mut fixture, &timed(81));
+    assert_eq!(
+        (reached(&fixture, &timed(81)), fixture.state.health(&id("web-0"))),
+        ([true, false], Some(Health::Starting))
+    );
+
+    let unready = Unready { why: "no response".to_owned(), was_ready: false, serves: None, is_unreached: false };
+    let observed = Observed { unready: [(id("web-0"), unready)].into(), ..Observed::default() };
+    assert_eq!(starting(before.node, &fixture.state, &observed)[&id("web-0")], None);
+
+    fixture.run_after(61);
+    assert_eq!(phase(&fixture), Some(RolloutPhase::RollingBack));
+}
