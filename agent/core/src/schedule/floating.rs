@@ -104,7 +104,9 @@ pub fn successor(state: &State, address: Ipv4Addr, excluded: Option<NodeId>) -> 
     eligible.min_by_key(|node| {
         let is_cordoned = state.nodes()[node].availability != Availability::Active;
         let will_reboot = state.rolling_reboot().is_some_and(|reboots| reboots.pending.contains(node));
-        (standing(state, *node, address), is_cordoned, will_reboot, state.floating_on(*node).count())
+        // A server that cannot write its log does not learn that it has the address.
+        let is_stalled = state.nodes()[node].is_disk_stalled;
+        (is_stalled, standing(state, *node, address), is_cordoned, will_reboot, state.floating_on(*node).count())
     })
 }
 

@@ -58,6 +58,14 @@ impl RouteWait {
     }
 }
 
+/// Returns whether the `reported` routes of a host replace those that are `known`.
+///
+/// A host that has just booted lists none until its network service has started, and would seem to need no provider.
+#[must_use]
+pub fn replaces(known: Option<&HostRoutes>, reported: &HostRoutes, is_report_complete: bool) -> bool {
+    known.is_none_or(|known| known != reported && (is_report_complete || !reported.is_empty()))
+}
+
 /// Returns the routes that the drain or removal of `node` waits for.
 #[must_use]
 pub fn awaited(

@@ -15,7 +15,7 @@ impl ApiService {
     pub(crate) fn record_routes(&self, host: &NodeName, report: &proto::VolumeReport) {
         let Ok(handle) = self.handle() else { return };
         let Ok(Some(node)) = self.read(|state, _| Some(state.node_named(host)?.0)) else { return };
-        handle.record_routes(node, decode(&report.provider_routes));
+        handle.record_routes(node, decode(&report.provider_routes), report.is_complete());
 
         // A timeout changes neither the state nor a report, so nothing else would wake a drain that watches the status.
         if node == handle.node() && has_timed_out(&handle) {

@@ -1,4 +1,4 @@
-use blixard_model::command::{Command, ManifestOrigin, NodeInfo, Reply};
+use blixard_model::command::{Command, DiskReport, ManifestOrigin, NodeInfo, Reply};
 use blixard_model::service::ServiceReport;
 use blixard_model::service::floating::FloatingDecision;
 use blixard_model::types::{Availability, Failover, Timestamp};
@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::*;
 use crate::schedule::ClockMonitor;
+use crate::schedule::floating::successor;
 use crate::state::tests::{Fixture, manifest, node_info, register, vm};
 
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
@@ -128,4 +129,23 @@ fn the_wait_outlasts_a_short_absence_of_the_only_successor_and_of_its_lease() {
     set_alive(&mut fixture, NEW, true);
     assert_eq!(unfit(&fixture.state, NEW, ADDRESS), Some(Unfit::NoLease));
     assert_eq!(early_and_late(&fixture), [Some(RouteWait::Unassigned), None]);
+}
+
+#[test]
+fn a_drain_hands_the_address_to_a_host_with_a_stalled_disk_only_as_a_last_resort() {
+    for (attached, expected) in [(3, NodeId(3)), (2, NEW)] {
+        let mut fixture = after(DRAIN, attached);
+        assert_eq!(successor(&fixture.state, ADDRESS, None), Some(NEW));
+        fixture.propose(Command::ReportDisk { node: NEW, report: DiskReport::Stalled });
+        assert_eq!(successor(&fixture.state, ADDRESS, None), Some(expected));
+    }
+}
+
+#[test]
+fn a_host_that_has_just_booted_does_not_withdraw_its_routes() {
+    let known = &report(Attempt(1), false, None)[&NEW];
+    let routed = &report(Attempt(1), true, None)[&NEW];
+    assert!(!replaces(Some(known), &HostRoutes::new(), false));
+    assert!(replaces(Some(known), &HostRoutes::new(), true));
+    assert!(replaces(Some(known), routed, false) && replaces(None, &HostRoutes::new(), false));
 }
