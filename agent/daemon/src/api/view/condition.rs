@@ -73,7 +73,7 @@ pub(super) fn of(
 
     let report = seen.reports.of_node(state, placement.node);
     let guest = report.and_then(|report| report.guests.get(id));
-    let mut shown = recorded(state, id, inner, placement, seen.now);
+    let mut shown = recorded(state, seen, id, inner, placement);
     let mut awaits_mirror = false;
     if let Some(guest) = guest {
         if shown.state == InstanceState::Running && guest.continued_in == placement.unit.generation.0 {
@@ -164,10 +164,10 @@ fn unrecorded(host: &str, fact: Unrecorded<'_>) -> Condition {
 /// Returns the condition that the state records for a placed instance.
 fn recorded(
     state: &CachedState<'_>,
+    seen: &Observations,
     id: &InstanceId,
     inner: &Instance,
     placement: &Placement,
-    now: Timestamp,
 ) -> Condition {
     if let Some(status) = state.node_liveness(placement.node)
         && !status.alive
@@ -177,7 +177,7 @@ fn recorded(
         return Condition::new(
             InstanceState::Unknown,
             status.since,
-            format!("{exited}{}", failover::unknown(state, id, placement)),
+            format!("{exited}{}", failover::unknown(state, seen, id, placement)),
         );
     }
 
@@ -192,7 +192,7 @@ fn recorded(
     {
         return Condition::new(shown, placement.phase_since, absence);
     }
-    let is_updating = is_leaving_for_update(state, id, placement, now);
+    let is_updating = is_leaving_for_update(state, id, placement, seen.now);
     let late = state.hosts_delaying(placement);
     let is_leaving = !late.is_empty() || (placement.stopping && state.has_open_connections(placement));
     if is_updating || (is_leaving && placement.message.is_empty()) {
@@ -214,7 +214,7 @@ fn recorded(
     if inner.failed_start().is_some() && !state.runs_everywhere(&id.vm) && tries_another_host(state, placement) {
         return Condition::new(InstanceState::Starting, placement.phase_since, reason);
     }
-    if let Some(awaited) = awaited_vm(state, id, now.into()) {
+    if let Some(awaited) = awaited_vm(state, id, seen.now.into()) {
         return Condition::new(shown, placement.phase_since, format!("waiting for {awaited} to become ready (after)"));
     }
     Condition::new(shown, placement.phase_since, reason)

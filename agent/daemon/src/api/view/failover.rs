@@ -8,6 +8,7 @@ use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::{LeaseState, copy_date};
 
+use super::observations::Observations;
 use super::standbys::accept_command;
 use super::surviving_copies::safe_step_on;
 use super::suspension;
@@ -91,7 +92,7 @@ pub fn is_known_stopped(state: &State, placement: &Placement) -> bool {
 }
 
 /// Returns the reason for the `unknown` state: the node is unreachable, and what the instance is waiting for.
-pub fn unknown(state: &State, id: &InstanceId, placement: &Placement) -> String {
+pub fn unknown(state: &State, seen: &Observations, id: &InstanceId, placement: &Placement) -> String {
     let node = state.name_of(placement.node);
     let may_run = format!("{node} is unreachable, so the instance may still be running there");
     let standby = state.failover_standby(id).filter(|standby| standby.copy.is_current());
@@ -104,6 +105,7 @@ pub fn unknown(state: &State, id: &InstanceId, placement: &Placement) -> String 
                 "{may_run}; it waits for {node}, which has its volumes; if {node} is lost, see `blixard explain {id}`"
             )
         }
+        _ if seen.lacks_quorum => format!("{may_run}; nothing fails over without a quorum"),
         (Failover::Manual, _) if Need::mount_point(&placement.constraints.needs).is_some() => {
             format!(
                 "{may_run} and write to its shared storage; power {node} off, then run `blixard node confirm-dead {node}`"

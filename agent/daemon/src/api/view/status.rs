@@ -62,6 +62,8 @@ pub fn status(
         problems.extend(page.problems);
     }
 
+    // Without a quorum, the check has counted hosts that may already be lost.
+    let checked = if seen.lacks_quorum { proto::Survival::default() } else { checked };
     let survival = proto::Survival { unknown: [survival::caveats(seen), checked.unknown].concat(), ..checked };
     problems.extend(survival::problem(&survival));
     if let Some(reason) = &seen.later_epoch {

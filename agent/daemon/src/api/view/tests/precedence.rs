@@ -30,7 +30,11 @@ const TABLE: &[(&[Fact], &str, &str)] = &[
     (&[HostLost], "unknown", "node2 is unreachable, so the instance may still be running there until"),
     (&[HostLost, Unplacing], "unknown", "node2 is unreachable"),
     (&[HostLost, Phase(FAILED)], "unknown", "node2 is unreachable"),
-    (&[HostLost, HostUnreachable], "unknown", "node2 is unreachable, so the instance may still be running there until"),
+    (
+        &[HostLost, HostUnreachable],
+        "unknown",
+        "node2 is unreachable, so the instance may still be running there; nothing",
+    ),
     (&[HostUnreachable], "unknown", "node2 is unreachable"),
     (&[HostUnreachable, Phase(FAILED)], "unknown", "node2 is unreachable"),
     (&[HostUnreachable, Unplaced], "pending", ""),
