@@ -269,7 +269,10 @@ impl JobDir {
             *newer >= MAX_FINISHED || *newer >= MIN_FINISHED && (age > MIN_RETENTION || job.record.job.is_listing())
         };
         let finished = jobs.iter().rev().filter(|job| job.record.job.is_finished());
-        finished.enumerate().filter(is_expired).try_for_each(|(_, job)| {
+        // Listings count separately, because an open window of the web UI would otherwise displace all other jobs.
+        let (listings, others): (Vec<_>, Vec<_>) = finished.partition(|job| job.record.job.is_listing());
+        let ranked = listings.into_iter().enumerate().chain(others.into_iter().enumerate());
+        ranked.filter(is_expired).try_for_each(|(_, job)| {
             ["cancel", "renewed", "lock", "job"]
                 .iter()
                 .try_for_each(|extension| run_dir::remove(&self.path(&job.id, extension)))
@@ -330,6 +333,22 @@ mod tests {
         jobs.renew(&id).unwrap();
         let after = |start: BootTime, seconds: u64| jobs.is_abandoned(&id, BootTime(start.0 + seconds * 1_000_000_000));
         assert!(!after(before, 19) && after(boot_time::now(), 21));
+    }
+
+    #[test]
+    fn listings_displace_no_other_job() {
+        let dir = tempfile::tempdir().unwrap();
+        let jobs = JobDir::new(&RunDir::new(dir.path()));
+        let (backup, _) = add(&jobs, JobState::Failed);
+        let listing = proto::VolumeJobSpec { operation: VolumeOperation::ListBackups.to_string(), ..<_>::default() };
+        for _ in 0..=MIN_FINISHED {
+            let id = JobId::random();
+            let record = JobRecord::new("alpha", &id, listing.clone(), JobState::Succeeded);
+            jobs.lock(&id).unwrap().write(&record).unwrap();
+        }
+        jobs.expire(&jobs.all(), BootTime(u64::MAX)).unwrap();
+        assert!(jobs.read(&backup).is_some());
+        assert_eq!(jobs.all().len(), MIN_FINISHED + 1);
     }
 
     #[test]

@@ -10,6 +10,8 @@ import { useResource } from "./resource.js";
 import { Table } from "./table.js";
 
 const MAX_JOBS = 5;
+/** The snapshots and the backup targets. Each loads by itself, so that a slow repository delays no other. */
+const TARGETS = ["", "directory", "restic"];
 
 /** @typedef {RestorePoint & {instance: string, target: string}} Point */
 
@@ -68,17 +70,25 @@ export function RestorePoints({ instance }) {
   const finished = own.filter((job) => !isActive(job)).map(({ id }) => id);
   const [refreshes, setRefreshes] = useState(0);
   const shown = cluster.instances.get(instance);
-  const { data, error } = useResource(`instances/${instance}/restore-points`, {
+  const options = {
     hosts: [shown?.volumes_host || shown?.node || ""],
     triggers: [finished, refreshes],
     isPartial,
     waits: !jobs && !jobsWarning,
+  };
+  const answers = TARGETS.map((target) => {
+    const { data, error } = useResource(`instances/${instance}/restore-points?target=${target}`, options);
+    return { error, listings: /** @type {RestorePointListing[] | null} */ (data) };
   });
-  const listings = /** @type {RestorePointListing[] | null} */ (data);
+  const listings = answers.flatMap(({ listings }) => listings ?? []);
   const points = listings
-    ?.flatMap(({ target, points }) => points.map((point) => ({ ...point, instance, target })))
+    .flatMap(({ target, points }) => points.map((point) => ({ ...point, instance, target })))
     .sort((one, other) => other.created_at - one.created_at);
-  const backupButtons = listings?.map(
+  const errors = [...new Set(answers.map(({ error }) => error).filter(Boolean))];
+  const isLoading = answers.some(({ listings, error }) => !listings && !error);
+  // An empty table says that there are none.
+  const hasTable = points.length > 0 || answers.every(({ listings }) => listings);
+  const backupButtons = listings.map(
     ({ target }) =>
       target &&
       actionButton(
@@ -92,13 +102,14 @@ export function RestorePoints({ instance }) {
     <button onClick=${() => setRefreshes(refreshes + 1)}>Refresh</button>`;
   /** @param {Point} point */
   const keyOf = ({ target, host, name }) => `${target}/${host}/${name}`;
-  const warnings = listings?.flatMap(({ target, warnings, error }) =>
+  const warnings = listings.flatMap(({ target, warnings, error }) =>
     [error, ...warnings].filter(Boolean).map((text) => `${target ? `Backups (${target})` : "Snapshots"}: ${text}`),
   );
   return html`<${Panel} title="Snapshots and backups" tools=${tools}>
-    ${fault(error && `Cannot list the snapshots and backups: ${error}`)}
-    ${warnings?.map(fault)}
-    ${points ? html`<${Table} name="Restore points" rows=${points} columns=${COLUMNS} keyOf=${keyOf} />` : !error && "Loading…"}
+    ${errors.map((error) => fault(`Cannot list the snapshots and backups: ${error}`))}
+    ${warnings.map(fault)}
+    ${hasTable && html`<${Table} name="Restore points" rows=${points} columns=${COLUMNS} keyOf=${keyOf} />`}
+    ${isLoading && html`<p class="faint">Loading…</p>`}
     ${(own.length > 0 || jobsWarning) && html`<h3>Latest jobs</h3>`}
     ${fault(jobsWarning)}
     ${own.length > 0 && jobTable(own.filter((job, place) => place < MAX_JOBS || isActive(job)))}

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use axum::extract::Path;
+use axum::extract::{Path, Query};
 use axum::{Extension, Json};
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_model::types::InstanceId;
@@ -122,10 +122,18 @@ pub(super) async fn plan(api: &AuthenticatedApi, spec: &proto::VolumeJobSpec) ->
     Ok(plan)
 }
 
-/// Responds with the snapshots of an instance, and with its backups in each target that its host has.
+#[derive(Deserialize)]
+pub(super) struct TargetFilter {
+    /// Empty for the snapshots.
+    target: Option<String>,
+}
+
+/// Responds with the snapshots of an instance, and with its backups in each target that its host has, or with one of
+/// these lists.
 pub(super) async fn restore_points(
     Extension(api): Extension<AuthenticatedApi>,
     Path(instance): Path<InstanceId>,
+    Query(filter): Query<TargetFilter>,
 ) -> Result<Json<Vec<RestorePointListing>>, WebError> {
     let list = async |target: &'static str| {
         let operation = if target.is_empty() { VolumeOperation::ListSnapshots } else { VolumeOperation::ListBackups };
@@ -144,6 +152,7 @@ pub(super) async fn restore_points(
         }))
     };
     let targets = std::iter::once("").chain(TargetKind::ALL.map(TargetKind::as_str));
+    let targets = targets.filter(|target| filter.target.as_deref().is_none_or(|wanted| wanted == *target));
     let listings = join_all(targets.map(list).collect::<Vec<_>>()).await.into_iter().collect::<Result<Vec<_>, _>>()?;
     Ok(Json(listings.into_iter().flatten().collect()))
 }
