@@ -51,7 +51,7 @@ with subtest("a host's page lists the copies that it has, and predicts a failove
     browser = Browser()
     lead_from(alpha, hosts)
     primary, standby = wait_until_in_sync(hosts, INSTANCE)
-    alpha.succeed(f"blixard volume snapshot {INSTANCE}", timeout=MAX_WAIT)
+    alpha.succeed(f"blixard volume snapshot {INSTANCE} first", timeout=MAX_WAIT)
     identity = alpha.succeed("cd /run; blixard user add chief --role admin > /dev/null; cat chief.pem")
     overview = browser.sign_in(PAGE, identity)
     session = overview.context
@@ -69,7 +69,13 @@ with subtest("a long log says that it is cut, and a module that has failed to lo
     expect(overview.get_by_role("alert")).to_contain_text("Cannot load this part")
     expect(overview.get_by_role("log")).to_contain_text(" 2000")
     expect(region(overview, "Log")).to_contain_text("Earlier lines are left out")
-    overview.keyboard.press("o")
+
+with subtest("the filter finds a job by its outcome"):
+    alpha.fail(f"blixard volume snapshot {INSTANCE} first", timeout=MAX_WAIT)
+    overview.keyboard.press("j")
+    expect(overview.get_by_role("row")).to_have_count(3)
+    overview.get_by_label("Filter").fill("already")
+    expect(overview.get_by_role("row")).to_have_text([re.compile("Operation"), re.compile("snapshotfailed")])
 
 with subtest("the pages follow an update that crashes"):
     declared = manifest(alpha)
@@ -110,6 +116,12 @@ with subtest("no error outlasts the outage"):
         expect(page.get_by_role("main")).not_to_contain_text(re.compile("Cannot|No answer|cluster recover"))
     compare(instance, during_outage, host)
     during_outage.close()
+
+with subtest("a reboot is shown, and the failure of a job outlasts it"):
+    expect(overview.get_by_role("row")).to_have_count(1)
+    expect(region(overview, "Recent failures").locator(".bad")).to_contain_text(f"snapshot of {INSTANCE} failed")
+    overview.goto(f"{PAGE}/#/hosts/{primary.name}")
+    expect(region(overview, "Details")).to_contain_text("Last reboot")
 
 with subtest("an action ends when the serving host freezes, and a view that is opened then loads afterwards"):
     host.get_by_role("button", name="Cordon").click()
