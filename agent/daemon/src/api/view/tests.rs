@@ -91,7 +91,8 @@ fn with_a_quorum_only_the_answering_host_knows_that_it_has_rebooted() {
 fn a_registered_reboot_has_ended_the_guests_of_its_host() {
     let mut state = cluster::state(&RUNNING);
     let info = state.nodes()[&NodeId(2)].info.clone().unwrap();
-    let registration = fixture::register(NodeId(2), fixture::host(2, NodeRole::Server), info, Hash::of(b"a later boot"));
+    let registration =
+        fixture::register(NodeId(2), fixture::host(2, NodeRole::Server), info, Hash::of(b"a later boot"));
     state.apply(1000, Term(1), &fixture::entry(registration, Term(1), NOW));
 
     let shown = status_of(&state, &observations(&RUNNING));
