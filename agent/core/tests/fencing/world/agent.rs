@@ -217,7 +217,8 @@ impl World {
         let actions = mutation.actions(reconcile::reconcile(node, state, &observed, &attempts), node, state);
         let returns = reconcile::should_report_return(node, state, &actions, state.directories_on(node));
         let (vms, tasks) = reconcile::report(node, state, &observed, &attempts);
-        let reports = (returns || !vms.is_empty()) && agent.proposes_at <= at;
+        let hold = reconcile::report_hold(node, state, &observed);
+        let reports = (returns || hold.is_some() || !vms.is_empty()) && agent.proposes_at <= at;
         if reports {
             agent.proposes_at = at.after(RETRY_INTERVAL);
         }
@@ -240,7 +241,7 @@ impl World {
                 _ if returns => Command::ReturnNode { node },
                 _ => Command::Report { node, vms, tasks },
             };
-            self.propose(id, command);
+            self.propose(id, hold.unwrap_or(command));
         }
         for (instance, changes) in grouped {
             let job = self.number();
