@@ -73,7 +73,6 @@ fn explain_instance(
     let declared = state.declaring_vm(id);
     let kept = kept_spec(state, id);
     let spec = kept.as_ref().or(declared.as_deref().map(|vm| &vm.spec));
-    let guest = placement.and_then(|placement| seen.reports.of_node(state, placement.node)?.guests.get(id));
     proto::Explained {
         instance: Some(shown),
         verdicts,
@@ -84,7 +83,7 @@ fn explain_instance(
         readiness: health::explained(inner, spec.and_then(|spec| spec.ready.as_ref())),
         releases: releases::of_instance(state, id),
         rehearsal: String::new(),
-        exposures: guest.map_or_default(|guest| guest.exposures.clone()),
+        exposures: seen.guest(state, id).map_or_default(|guest| guest.exposures.clone()),
         rules: state.rules(&id.vm).map_or_default(ToString::to_string),
         ineligible: unfit.iter().flat_map(|(node, reasons)| ineligible(state, id, *node, reasons)).collect(),
     }

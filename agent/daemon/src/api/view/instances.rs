@@ -150,14 +150,10 @@ impl<'a> InstanceViewer<'a> {
             (None, None) => Default::default(),
         };
         let next_runner = state.uncompared_runner(id);
-        let owner = vm.map_or("", |vm| match vm.owner {
-            Owner::Manifest => "manifest",
-            Owner::Cli => "cli",
-        });
         let is_between_hosts = condition.state == InstanceState::Pending && placement.is_none();
         let previous_node = if is_between_hosts { inner.transit().from } else { None };
 
-        let guest = placement.and_then(|placement| self.seen.reports.of_node(state, placement.node)?.guests.get(id));
+        let guest = self.seen.guest(state, id);
         let addresses: Vec<_> = addresses::of(inner).map(|ip| ip.to_string()).collect();
         let guest_addresses = guest.iter().flat_map(|guest| &guest.addresses);
 
@@ -181,9 +177,7 @@ impl<'a> InstanceViewer<'a> {
             runner: runner.map_or_default(ToString::to_string),
             next_runner: next_runner.as_ref().or(state.next_runner(id)).map_or_default(ToString::to_string),
             can_roll_back: vm.is_some_and(|vm| state.check_rollback(&id.vm, vm).is_ok()),
-            is_paused_by_user: condition.state == InstanceState::Paused
-                && placement.is_some_and(|placement| placement.health() == Health::Paused)
-                && !guest.is_some_and(|guest| guest.is_paused_for_backup || guest.awaits_mirror),
+            is_paused_by_user: condition.state == InstanceState::Paused && is_users_pause(placement, guest),
             outdated_hypervisor: migrations::outdated_hypervisor(state, id),
             guest_addresses: guest_addresses.filter(|address| !addresses.contains(address)).cloned().collect(),
             addresses,
@@ -192,7 +186,7 @@ impl<'a> InstanceViewer<'a> {
             vcpus: request.cpus,
             memory_mib: request.memory_mib,
             disk_mib: request.disk_mib,
-            owner: owner.to_owned(),
+            owner: vm.map_or("", |vm| owner_label(vm.owner)).to_owned(),
             failover: failover::failover(state, placement, spec).map_or_default(|failover| failover.to_string()),
             priority: vm.map_or(0, |vm| vm.spec.priority.get().into()),
             last_exit: inner.last_exit().map_or_default(Exit::code).to_owned(),
@@ -262,6 +256,19 @@ impl<'a> InstanceViewer<'a> {
         }
         health::problem(state, id, shown, instance_problems::of_state(shown, report_as))
     }
+}
+
+const fn owner_label(owner: Owner) -> &'static str {
+    match owner {
+        Owner::Manifest => "manifest",
+        Owner::Cli => "cli",
+    }
+}
+
+/// Returns whether a user has paused a guest. The state records the pauses of a backup and of the relay in the same way.
+fn is_users_pause(placement: Option<&Placement>, guest: Option<&proto::GuestReport>) -> bool {
+    let is_held = guest.is_some_and(|guest| guest.is_paused_for_backup || guest.awaits_mirror);
+    !is_held && placement.is_some_and(|placement| placement.health() == Health::Paused)
 }
 
 /// Returns the spec that an instance keeps instead of the declared one, while an update waits to drop its root volume.

@@ -108,6 +108,16 @@ impl Observations {
         is_fenced || self.unregistered_reboot(state, node).is_some()
     }
 
+    /// Returns what the host of a placed instance reports about its guest.
+    pub fn guest(&self, state: &State, id: &InstanceId) -> Option<&proto::GuestReport> {
+        self.reports.of_node(state, state.placement(id)?.node)?.guests.get(id)
+    }
+
+    /// Returns whether an instance that is recorded as ready is known not to serve.
+    pub fn is_interrupted(&self, state: &State, id: &InstanceId) -> bool {
+        self.unrecorded(state, id).is_some() || self.guest(state, id).is_some_and(|guest| guest.awaits_mirror)
+    }
+
     /// Returns the fact that replaces the recorded state of an instance. If several apply, the first one here wins.
     pub fn unrecorded(&self, state: &State, id: &InstanceId) -> Option<Unrecorded<'_>> {
         let placement = state.placement(id)?;

@@ -26,7 +26,7 @@ pub fn all(state: &State, seen: &Observations) -> (Vec<proto::Service>, Vec<Prob
             address: backends.address.map_or_default(|ip| ip.to_string()),
             dns_name,
             ports: service.publish.iter().map(|port| published(state, *port)).collect(),
-            ready: ready.filter(|id| seen.unrecorded(state, id).is_none()).map(|id| id.to_string()).collect(),
+            ready: ready.filter(|id| !seen.is_interrupted(state, id)).map(|id| id.to_string()).collect(),
             replicas: count(backends.declared),
             keeps_client_address: service.keep_client_address,
             outbound_address: service.outbound_address.map_or_default(|ip| ip.to_string()),
