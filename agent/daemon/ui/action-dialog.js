@@ -69,7 +69,7 @@ function ActionDialog({ name, action, subjects, onClose }) {
     const bodies = requests.map((body, place) => ({ ...body, down_vms: plans[place]?.plan?.down_vms }));
     const outcomes = await performInTurn(bodies, closed.signal, setResults);
     setSending(false);
-    if (isSingle && outcomes[0]?.state !== "failed") close();
+    if (isSingle && outcomes[0]?.stage !== "failed") close();
   };
 
   const items = subjects.map(({ label }, place) => {
@@ -77,7 +77,7 @@ function ActionDialog({ name, action, subjects, onClose }) {
     const { plan, error } = plans[place] ?? {};
     if (isSingle) return [plan && planLines(plan), result ? resultText(result) : problem(error)];
     if (!result) return [html`<b>${label}</b>`, plan && planLines(plan), problem(error)];
-    return html`<b>${label}</b> ${badge(RESULT_TONES[result.state], result.state)} ${resultText(result)}`;
+    return html`<b>${label}</b> ${badge(RESULT_TONES[result.stage], result.stage)} ${resultText(result)}`;
   });
   // A single action has a text while it waits for its runner or for the disruption budget.
   const hasUnsent = isSending && (!isSingle || Boolean(results[0]?.text));
@@ -92,7 +92,7 @@ function ActionDialog({ name, action, subjects, onClose }) {
       <p>${action.effect}</p>
       ${hasTurns(requests) && !isFinished && html`<p>Replicas of a VM go one after the other.</p>`}
       ${action.risk && html`<p class="bad words">${action.risk}</p>`}
-      ${name === "move" && html`<${TargetPicker} subjects=${subjects} value=${to} onChange=${setTo} disabled=${isSending || isFinished} />`}
+      ${name === "move" && html`<${TargetPicker} subjects=${subjects} era=${era} value=${to} onChange=${setTo} disabled=${isSending || isFinished} />`}
       <div class="stack" role="status">${isSingle ? items : lines(items)}${isPlanning && "Computing the plan…"}</div>
       ${action.requiresName && html`<${NameField} name=${subjects[0].label} onInput=${setTyped} />`}
       ${hasUnsent && html`<p>Keep this dialog open. Closing it drops what the cluster has not accepted yet.</p>`}
@@ -116,8 +116,8 @@ const NameField = ({ name, onInput }) => html`<label class="stack">
 const problem = (text) => text && html`<p class="bad words" role="alert">${linked(text)}</p>`;
 
 /** @param {Result} result */
-const resultText = ({ state, text }) =>
-  state === "failed" ? problem(text) : text && html`<p class="faint">${linked(text)}</p>`;
+const resultText = ({ stage, text }) =>
+  stage === "failed" ? problem(text) : text && html`<p class="faint">${linked(text)}</p>`;
 
 /**
  * Returns the plans that have arrived for these requests, in their order.
@@ -154,19 +154,30 @@ function planLines({ steps, notes, warnings }) {
   return [warnings.map((warning) => html`<p class="bad words">Warning: ${warning}</p>`), lines([...listed, ...notes])];
 }
 
-/** @param {{subjects: Subject[], value: string, onChange: (host: string) => void, disabled: boolean}} props */
-function TargetPicker({ subjects, value, onChange, disabled }) {
+/**
+ * Offers the targets of a move, and loads them again in each `era`.
+ * @param {{subjects: Subject[], era: unknown, value: string, onChange: (host: string) => void, disabled: boolean}} props
+ */
+function TargetPicker({ subjects, era, value, onChange, disabled }) {
   const [targets, setTargets] = useState(/** @type {Target[]} */ ([]));
   const [error, setError] = useState("");
   useEffect(() => {
+    let isCurrent = true;
+    /** @param {Target[]} all @param {string} error */
+    const show = (all, error) => {
+      if (!isCurrent) return;
+      setTargets(all);
+      setError(error);
+      // Only the first choice is automatic. One that is no longer eligible is cleared, so that no click goes elsewhere.
+      if (!value) onChange(all[0]?.node ?? "");
+      else if (!all.some(({ node, obstacle }) => node === value && !obstacle)) onChange("");
+    };
     moveTargets(subjects).then(
-      (all) => {
-        setTargets(all);
-        onChange(all[0].node);
-      },
-      (error) => setError(explain(error)),
+      (all) => show(all, ""),
+      (error) => show([], explain(error)),
     );
-  }, []);
+    return () => void (isCurrent = false);
+  }, [era]);
   const options = targets.map(
     ({ node, obstacle, isStandby }) => html`<option value=${node} disabled=${Boolean(obstacle)}>
       ${node}${isStandby && " (standby)"}${obstacle && `: ${obstacle}`}

@@ -11,7 +11,7 @@ const UNKNOWN_OUTCOME =
   "The agent has not responded, so the outcome is unknown. Check the events before you try again.";
 
 /** @typedef {{action: string, to: string, instance?: string}} Body */
-/** @typedef {{state: "waiting" | "accepted" | "done" | "failed" | "skipped", text?: string}} Result */
+/** @typedef {{stage: "waiting" | "accepted" | "done" | "failed" | "skipped", text?: string}} Result */
 /** A restart or a move that the cluster has accepted. @typedef {{index: number, generation: number | null}} Begun */
 
 /** Returns the VM whose replicas must take turns with this request, if there is one. @param {Body} body */
@@ -43,7 +43,7 @@ export async function performInTurn(bodies, signal, show) {
       show([...results]);
     };
     if (halted.has(vm)) {
-      report({ state: "skipped", text: `An earlier replica of ${vm} has failed.` });
+      report({ stage: "skipped", text: `An earlier replica of ${vm} has failed.` });
       continue;
     }
 
@@ -54,10 +54,10 @@ export async function performInTurn(bodies, signal, show) {
 
     while (!signal.aborted) {
       report(progress(body, begun));
-      if (results[place].state !== "waiting") break;
+      if (results[place].stage !== "waiting") break;
       await new Promise((resume) => changes.addEventListener("change", resume, { once: true }));
     }
-    if (results[place].state === "failed") halted.add(vm);
+    if (results[place].stage === "failed") halted.add(vm);
   }
   return results;
 }
@@ -70,22 +70,22 @@ export async function performInTurn(bodies, signal, show) {
 async function send(body, signal, report) {
   try {
     if (body.action === "move") {
-      report({ state: "waiting", text: `${body.to} is fetching the runner` });
+      report({ stage: "waiting", text: `${body.to} is fetching the runner` });
       await prefetch(body);
     }
-    report({ state: "waiting" });
+    report({ stage: "waiting" });
     while (!signal.aborted) {
       const reply = await (await post("actions", body, AbortSignal.timeout(TIMEOUT_MS))).json();
       if (reply.outcome !== "deferred") {
-        report({ state: "accepted" });
+        report({ stage: "accepted" });
         return reply;
       }
-      report({ state: "waiting", text: `${reply.reason}; waiting` });
+      report({ stage: "waiting", text: `${reply.reason}; waiting` });
       await new Promise((resume) => setTimeout(resume, RETRY_INTERVAL_MS));
     }
   } catch (error) {
     const text = error instanceof AgentError ? error.message || `HTTP status ${error.status}` : UNKNOWN_OUTCOME;
-    report({ state: "failed", text });
+    report({ stage: "failed", text });
   } finally {
     cluster.actionCount += 1;
     notify();
@@ -109,21 +109,21 @@ async function prefetch(body) {
 
 /** Returns how far a restart or a move has come. @param {Body} body @param {Begun} begun @returns {Result} */
 function progress({ instance: name = "", to }, { index, generation }) {
-  if ((cluster.status?.cluster.applied ?? 0) < index) return { state: "waiting" };
+  if ((cluster.status?.cluster.applied ?? 0) < index) return { stage: "waiting" };
   const shown = cluster.instances.get(name);
-  if (!shown) return { state: "failed", text: `${name} was removed` };
+  if (!shown) return { stage: "failed", text: `${name} was removed` };
 
   const { node, reason } = shown;
   const state = stateOf(shown);
   const text = `${name} is ${state.replace("crash loop", "in a crash loop")}${reason && `: ${reason}`}`;
   const isCopying = shown.migration || shown.standby?.purpose === "move" || shown.installing_copy;
-  if (isCopying) return { state: "waiting", text: to ? `${name} is moving to ${to}` : text };
+  if (isCopying) return { stage: "waiting", text: to ? `${name} is moving to ${to}` : text };
   if (state === "stopped" && !node)
-    return to && shown.volumes_host === to ? { state: "done" } : { state: "failed", text };
+    return to && shown.volumes_host === to ? { stage: "done" } : { stage: "failed", text };
 
   const isEarlier = generation !== null && shown.generation <= generation;
-  if (isEarlier || ["stopping", "pending"].includes(state)) return { state: "waiting", text };
-  if (to && node !== to) return { state: "failed", text: `${name} is on ${node}, not on ${to}; see its history` };
-  if (["running", "paused"].includes(state)) return { state: "done" };
-  return { state: ["stopped", "failed", "crash loop"].includes(state) ? "failed" : "waiting", text };
+  if (isEarlier || ["stopping", "pending"].includes(state)) return { stage: "waiting", text };
+  if (to && node !== to) return { stage: "failed", text: `${name} is on ${node}, not on ${to}; see its history` };
+  if (["running", "paused"].includes(state)) return { stage: "done" };
+  return { stage: ["stopped", "failed", "crash loop"].includes(state) ? "failed" : "waiting", text };
 }

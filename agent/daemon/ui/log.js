@@ -104,7 +104,7 @@ export function Log({ path, host, earlier }) {
   const clear = (event) => event.currentTarget.value || setSearch("");
   const searchBox = html`
     <input type="search" aria-label="Search the log" placeholder="Search, then Enter" onChange=${submit} onInput=${clear} />`;
-  const errors = [host, ...others].map((asked) => reader.hosts.get(asked)?.error ?? "").filter(Boolean);
+  const errors = [host, ...others].map((source) => reader.hosts.get(source)?.error ?? "").filter(Boolean);
   return html`<${Panel} title="Log" tools=${searchBox}>
     ${reader.isTruncated && html`<p class="faint">${linked(TRUNCATED)}</p>`}
     <div ref=${box} class="screen" role="log" aria-label="Log lines" aria-live="off" tabindex="0">${rendered}</div>

@@ -32,6 +32,7 @@ const ROLLOUTS = {
   going: "is being updated",
   halted: "has a halted update",
   returning: "is being rolled back",
+  returned: "was rolled back",
 };
 
 const loadBusiest = async () => (await import("./busiest.js")).Busiest;

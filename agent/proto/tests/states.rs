@@ -103,9 +103,10 @@ fn the_web_ui_compares_fields_only_with_existing_states() {
     let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../daemon/ui")).unwrap();
     let paths = files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "js"));
     let scripts: String = paths.map(|path| std::fs::read_to_string(path).unwrap()).collect();
-    let scripts = scripts.replace("!==", "===");
+    let scripts = scripts.replace("!==", "===").replace("rollout.state", "rollout phase");
     for (field, known) in [
         ("state", labels::<InstanceState>()),
+        ("rollout phase", labels::<RolloutPhase>()),
         ("availability", labels::<Availability>()),
         ("lease", labels::<LeaseState>()),
     ] {
