@@ -26,7 +26,7 @@ pub use migration_orders::migration_orders;
 use migrations::MigrationVerdict;
 pub use migrations::report_reception;
 pub use replication_orders::replication_orders;
-pub use reports::report;
+pub use reports::{report, report_lost_guests};
 pub use starts::starting;
 
 /// Returns the actions that make this node's units match its placements. Stops come before starts, and a runner is

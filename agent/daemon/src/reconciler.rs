@@ -13,7 +13,7 @@ use blixard_core::reconcile::{self, KnownAttempts, UnitAction};
 use blixard_core::state::State;
 use blixard_host::health::HealthChecks;
 use blixard_host::systemd::HostUnits;
-use blixard_model::command::{Command, InstancePhase, TaskReport, TraceParent, VmReport};
+use blixard_model::command::{Command, InstancePhase, Reply, TaskReport, TraceParent, VmReport};
 use blixard_model::network::Directory;
 use blixard_model::refusal::RefusalReason;
 use blixard_model::types::{Hash, InstanceId, NodeId};
@@ -76,13 +76,13 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// [`Command::RegisterNode`] for each attempt.
 ///
 /// Returns the accepted command, for detecting later changes to the host.
-pub async fn register(handle: &Handle, command: impl Fn() -> Command) -> Command {
+pub async fn register(handle: &Handle, boot: Hash, command: impl Fn() -> Command) -> Command {
     loop {
         // The registration must use the cluster's current level, because an older one is rejected. If the barrier
         // fails, there is no quorum for the registration either.
         let _ = handle.barrier().await;
         let sent = command();
-        match handle.propose(sent.clone()).await.map(|response| response.reply) {
+        match propose_registration(handle, boot, sent.clone()).await {
             Ok(reply) => {
                 let Some(reason) = reply.refusal() else {
                     tracing::info!(node = %handle.node(), "registered this host");
@@ -96,6 +96,14 @@ pub async fn register(handle: &Handle, command: impl Fn() -> Command) -> Command
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
+}
+
+/// Proposes a registration. After a reboot, the cluster first learns that this host's guests are gone.
+async fn propose_registration(handle: &Handle, boot: Hash, registration: Command) -> Result<Reply, ProposeError> {
+    if let Ok(Some(report)) = handle.read(|state, _| reconcile::report_lost_guests(handle.node(), state, boot)) {
+        handle.propose(report).await?;
+    }
+    Ok(handle.propose(registration).await?.reply)
 }
 
 /// What the reconciler shares with the other tasks of the agent.

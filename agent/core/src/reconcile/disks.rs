@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use blixard_model::command::{Command, DISK_REPORTS_SINCE, HANG_TIMEOUT, InstancePhase, RecalledStart, VmReport};
+use blixard_model::command::{Command, DISK_REPORTS_SINCE, HANG_TIMEOUT, InstancePhase, RecalledStart};
 use blixard_model::types::{NodeEpoch, NodeId};
 
+use super::reports::phase_report;
 use crate::state::State;
 
 /// A disk has stalled once a sync of the Raft log has taken this long. The leader then stops counting the server.
@@ -74,18 +75,10 @@ pub fn may_confirm(recalled: &RecalledStart, armed: Option<NodeEpoch>) -> bool {
 /// Returns the report that ends the placements whose hypervisors a node has not launched, and never will.
 #[must_use]
 pub fn confirm_recalls(node: NodeId, revoked: Vec<RecalledStart>) -> Option<Command> {
-    let stopped = |RecalledStart { instance, generation, .. }| VmReport {
-        instance,
-        generation,
-        phase: InstancePhase::Stopped,
-        restarts: 0,
-        message: String::new(),
-        ends: 0,
-        last_exit: None,
-        mobility: None,
-        finding: None,
-    };
-    let vms: Vec<_> = revoked.into_iter().map(stopped).collect();
+    let vms: Vec<_> = revoked
+        .into_iter()
+        .map(|start| phase_report(start.instance, start.generation, InstancePhase::Stopped))
+        .collect();
     (!vms.is_empty()).then_some(Command::Report { node, vms, tasks: Vec::new() })
 }
 

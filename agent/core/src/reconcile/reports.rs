@@ -1,10 +1,10 @@
 //! What a node reports to the cluster about its instances and tasks.
 
 use blixard_model::command::{
-    CHECK_FINDINGS_SINCE, CheckFinding, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport,
+    CHECK_FINDINGS_SINCE, CheckFinding, Command, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport,
 };
 use blixard_model::migration::Mobility;
-use blixard_model::types::{Exit, InstanceId, NodeId, TaskId};
+use blixard_model::types::{Exit, Generation, Hash, InstanceId, NodeId, TaskId};
 use blixard_model::unit::{DiskFault, Observed, ObservedTask, ObservedVm, UnitPhase, Unready};
 
 use super::{KnownAttempts, exits, final_exit, health, held_updates, is_in_armed_epoch, starts, tasks_here};
@@ -31,6 +31,46 @@ pub fn report(
     let vms = state.placed_on(node).filter_map(|id| reporter.vm_report(id)).collect();
     let tasks = tasks_here(node, state).filter_map(|(id, task)| reporter.task_report(*id, task)).collect();
     (vms, tasks)
+}
+
+/// Returns the report that a node has no guests left, if `boot` is not the boot that the cluster has recorded for it.
+///
+/// The node sends this before it registers. Until its first regular report, its instances would otherwise count as
+/// available, and get their services' connections.
+#[must_use]
+pub fn report_lost_guests(node: NodeId, state: &State, boot: Hash) -> Option<Command> {
+    if state.nodes().get(&node)?.boot? == boot {
+        return None;
+    }
+
+    let mut vms = Vec::new();
+    for id in state.placed_on(node) {
+        let Some(placement) = state.running_placement(id) else { continue };
+        if matches!(placement.phase, InstancePhase::Running | InstancePhase::Unready | InstancePhase::Paused) {
+            vms.push(VmReport {
+                restarts: placement.restarts,
+                ends: placement.consecutive_exits,
+                mobility: placement.mobility,
+                ..phase_report(id.clone(), placement.unit.generation, InstancePhase::Starting)
+            });
+        }
+    }
+    (!vms.is_empty()).then_some(Command::Report { node, vms, tasks: Vec::new() })
+}
+
+/// Returns a report with nothing but a phase.
+pub(super) const fn phase_report(instance: InstanceId, generation: Generation, phase: InstancePhase) -> VmReport {
+    VmReport {
+        instance,
+        generation,
+        phase,
+        restarts: 0,
+        message: String::new(),
+        ends: 0,
+        last_exit: None,
+        mobility: None,
+        finding: None,
+    }
 }
 
 /// The facts from which a node's reports are derived.

@@ -267,6 +267,9 @@ impl Host {
         let boot = Hash::from_bytes([self.boots; 32]);
         let nonce = Nonce([self.nonce; 16]);
         let has_changed = self.gaps.is_some() && member.info.as_ref() != Some(&self.info(state));
+        if let Some(report) = reconcile::report_lost_guests(node, state, boot) {
+            return AgentStep::Propose(report);
+        }
         if member.boot != Some(boot) || !state.is_alive(node) || has_changed {
             return AgentStep::Propose(fixture::register(node, fixture::lan_host(node), self.info(state), boot));
         }

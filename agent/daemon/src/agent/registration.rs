@@ -233,7 +233,7 @@ struct Registrar {
 impl Registrar {
     /// Registers this host, retrying until the cluster accepts it. Returns the accepted command.
     async fn register(&self) -> Command {
-        reconciler::register(&self.handle, || self.command()).await
+        reconciler::register(&self.handle, self.boot, || self.command()).await
     }
 
     /// Registers this host again after each change, until the node stops.

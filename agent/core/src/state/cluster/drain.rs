@@ -1,11 +1,11 @@
 //! Cordoning, draining and rebooting nodes, and moving or restarting instances on request.
 
-use blixard_model::command::{Downtime, InstancePhase, Reply, VmReport};
+use blixard_model::command::{Downtime, Reply};
 use blixard_model::manifest::LiveMode;
 use blixard_model::refusal::Refusal;
 use blixard_model::types::{Availability, Failover, Hash, InstanceId, NodeId, Timestamp};
 
-use crate::state::replay::levels::{BOOT_TIME_SINCE, LOST_GUESTS_SINCE};
+use crate::state::replay::levels::BOOT_TIME_SINCE;
 use crate::state::storage::volumes::LocalVolumes;
 use crate::state::{EpochPhase, NodeEvent, State, StopReason};
 
@@ -117,32 +117,7 @@ impl State {
             self.mark_provisional(node);
             self.hold_starts(node, at);
         }
-        if !is_first && self.level() >= Some(LOST_GUESTS_SINCE) {
-            self.record_lost_guests(node, at);
-        }
         self.end_reboot(node, at);
-    }
-
-    /// Records that no guest has outlived the reboot of `node`. Until the node's first report, its instances would
-    /// otherwise count as available, and get their services' connections.
-    fn record_lost_guests(&mut self, node: NodeId, at: Timestamp) {
-        for id in self.placed_on(node).cloned().collect::<Vec<_>>() {
-            let Some(placement) = self.running_placement(&id) else { continue };
-            if matches!(placement.phase, InstancePhase::Running | InstancePhase::Unready | InstancePhase::Paused) {
-                let report = VmReport {
-                    instance: id,
-                    generation: placement.unit.generation,
-                    phase: InstancePhase::Starting,
-                    restarts: placement.restarts,
-                    message: String::new(),
-                    ends: placement.consecutive_exits,
-                    last_exit: None,
-                    mobility: placement.mobility,
-                    finding: None,
-                };
-                self.report_vm(node, &report, at);
-            }
-        }
     }
 
     /// Lets the scheduler spread the replicas that share a node which has just booted. Drains during a shutdown of all

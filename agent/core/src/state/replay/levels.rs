@@ -44,5 +44,3 @@ pub const INVENTORY_SINCE: Level = Level(8);
 pub const GUARDED_REMOVAL_SINCE: Level = Level(9);
 /// The level from which the history keeps a manifest that a host has declared after it is no longer listed.
 pub const LONG_HISTORY_SINCE: Level = Level(11);
-/// The feature level from which a host's reboot returns its instances to the phase `Starting`.
-pub const LOST_GUESTS_SINCE: Level = Level(12);

@@ -82,6 +82,9 @@ impl Fixture {
 
     /// Simulates the start of a node's agent in the given host boot.
     pub fn start_agent(&mut self, id: u64, in_boot: Hash) {
+        if let Some(report) = crate::reconcile::report_lost_guests(NodeId(id), &self.state, in_boot) {
+            self.propose(report);
+        }
         let mut registering = register(id, node_info());
         if let Command::RegisterNode { boot, .. } = &mut registering {
             *boot = in_boot;

@@ -94,9 +94,10 @@ impl World {
         let Some(member) = agent.known().1.nodes().get(&node) else { return };
         let role = member.role;
         let is_known = member.boot == Some(boot);
+        let lost_guests = reconcile::report_lost_guests(node, agent.known().1, boot);
         agent.is_registered |= is_known;
         if !agent.is_registered && self.random.percent(30) {
-            self.propose(id, self.registration(id, role));
+            self.propose(id, lost_guests.unwrap_or_else(|| self.registration(id, role)));
         }
     }
 

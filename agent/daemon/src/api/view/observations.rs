@@ -86,20 +86,22 @@ impl Observations {
 
     /// Returns what a host waits for, if it has rebooted and has not registered since.
     pub fn unregistered_reboot(&self, state: &State, node: NodeId) -> Option<Awaited> {
-        let awaited = if self.lacks_quorum {
+        let boot = match self.own_boot {
+            Some((own, boot)) if own == node => boot,
+            _ if self.unreachable.contains(&node) => return None,
+            _ => self.reports.of_node(state, node)?.unregistered_boot?,
+        };
+        if state.nodes().get(&node)?.boot? == boot {
+            return None;
+        }
+
+        Some(if self.lacks_quorum {
             Awaited::Quorum
         } else if self.unreporting.contains(&node) {
             Awaited::FeatureLevel
         } else {
             Awaited::Registration
-        };
-        let boot = match self.own_boot {
-            Some((own, boot)) if own == node => boot,
-            // A host that can register may do so before its first report, so the report could be of the previous boot.
-            _ if awaited == Awaited::Registration || self.unreachable.contains(&node) => return None,
-            _ => self.reports.of_node(state, node)?.boot?,
-        };
-        (state.nodes().get(&node)?.boot? != boot).then_some(awaited)
+        })
     }
 
     /// Returns whether a host has lost the lease that the state may still record.

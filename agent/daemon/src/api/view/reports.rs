@@ -11,8 +11,8 @@ use blixard_proto::state::{JobState, VolumeOperation};
 
 /// What one host has observed.
 pub struct HostReport {
-    /// The boot in which the host has sent the report. Earlier releases omit it.
-    pub boot: Option<Hash>,
+    /// The host's boot, if it had not registered that boot yet. Earlier releases omit it.
+    pub unregistered_boot: Option<Hash>,
     /// Whether the absence of a problem means that the host has checked for it.
     pub is_complete: bool,
     pub problems: Vec<Problem>,
@@ -43,7 +43,7 @@ impl HostReport {
         let suspended = message.suspension.iter().flat_map(|suspension| &suspension.instances);
         let booted_runners = message.booted_runners.into_iter();
         Self {
-            boot: message.boot.parse().ok(),
+            unregistered_boot: message.boot.parse().ok(),
             is_complete,
             problems: message.problems.into_iter().map(|one| Problem { reporter: host.clone(), ..one }).collect(),
             snapshotting: snapshots.filter_map(|job| job.instance()?.parse().ok()).collect(),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use blixard_cluster::server::RaftStatus;
+use blixard_core::reconcile::report_lost_guests;
 use blixard_core::state::State;
 use blixard_model::types::{Hash, NodeId, NodeRole, Term};
 use blixard_proto::api as proto;
@@ -78,22 +79,26 @@ fn the_jobs_of_an_unreachable_host_are_not_shown() {
 }
 
 #[test]
-fn with_a_quorum_only_the_answering_host_knows_that_it_has_rebooted() {
+fn a_reboot_is_shown_before_its_host_has_registered() {
     let replicas = [0, 1].map(|number| Replica { number, facts: &[Fact::HostRebooted] });
     let own_boot = Some((NodeId(2), Hash::of(b"a later boot")));
     let seen = Observations { own_boot, lacks_quorum: false, ..observations(&replicas) };
     let shown = status_of(&cluster::state(&replicas), &seen).instances;
     assert_eq!(shown[0].reason, "node2 has rebooted, and starts no VM until it has registered");
-    assert_eq!(shown[1].state, "running", "the report may be older than the registration");
+    assert_eq!(shown[1].reason, "node3 has rebooted, and starts no VM until it has registered");
 }
 
 #[test]
 fn a_registered_reboot_has_ended_the_guests_of_its_host() {
     let mut state = cluster::state(&RUNNING);
+    let boot = Hash::of(b"a later boot");
     let info = state.nodes()[&NodeId(2)].info.clone().unwrap();
-    let registration =
-        fixture::register(NodeId(2), fixture::host(2, NodeRole::Server), info, Hash::of(b"a later boot"));
-    state.apply(1000, Term(1), &fixture::entry(registration, Term(1), NOW));
+    let report = report_lost_guests(NodeId(2), &state, boot).unwrap();
+    assert_eq!(report_lost_guests(NodeId(2), &state, Hash::of(b"a boot")), None, "an agent's restart is no reboot");
+    let registration = fixture::register(NodeId(2), fixture::host(2, NodeRole::Server), info, boot);
+    for (index, command) in (1000..).zip([report, registration]) {
+        state.apply(index, Term(1), &fixture::entry(command, Term(1), NOW));
+    }
 
     let shown = status_of(&state, &observations(&RUNNING));
     assert_eq!([&*shown.instances[0].state, &*shown.instances[1].state], ["starting", "running"]);

@@ -121,10 +121,10 @@ impl Replica<'_> {
             is_paused_for_backup: self.has(Fact::PausedForBackup),
             ..<_>::default()
         };
-        let boot = Hash::of(if self.has(Fact::HostRebooted) { b"a later boot" } else { b"a boot" });
+        let boot = self.has(Fact::HostRebooted).then(|| Hash::of(b"a later boot"));
         proto::VolumeReport {
             host,
-            boot: boot.to_string(),
+            boot: boot.map_or_default(|boot| boot.to_string()),
             suspension,
             jobs: snapshot.into_iter().collect(),
             guests: vec![guest],
