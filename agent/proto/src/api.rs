@@ -9,6 +9,8 @@ mod generated {
 
 pub use generated::*;
 
+use crate::state::{JobState, Label as _};
+
 /// The header in which the CLI, running as root, names the user who invoked sudo.
 pub const SUDO_USER: &str = "blixard-sudo-user";
 /// The metadata key under which a failed call has the stable code of its error, if the code is known.
@@ -32,12 +34,34 @@ impl Instance {
     }
 }
 
+/// The audit entry with which an agent records the end of a volume job.
+pub struct JobOutcome<'a> {
+    pub state: JobState,
+    /// The job and its state, such as "backup of db-0 failed".
+    pub summary: &'a str,
+    pub details: &'a str,
+}
+
 impl Event {
-    /// Returns whether this is the audit entry with which an agent records that a volume job failed or was interrupted.
+    /// Returns the text of an audit entry without its user.
+    pub fn action(&self) -> &str {
+        self.reason.trim_prefix(&format!("{}: ", self.person))
+    }
+
+    /// Returns how a volume job has ended, if this event records that. Unlike an agent's request, it names the agent's host.
+    pub fn job_outcome(&self) -> Option<JobOutcome<'_>> {
+        if self.person.strip_prefix("blixard@") != Some(self.node.as_str()) {
+            return None;
+        }
+        let text = self.action();
+        let (summary, details) = text.split_once(": ").unwrap_or((text, ""));
+        // A job that a reboot has interrupted has no state, and has failed.
+        let state = summary.rsplit(' ').next().and_then(JobState::from_label).unwrap_or(JobState::Failed);
+        Some(JobOutcome { state, summary, details })
+    }
+
     pub fn is_failed_job(&self) -> bool {
-        let is_by_own_agent = self.person.strip_prefix("blixard@") == Some(self.node.as_str());
-        let summary = self.reason.split(": ").nth(1).unwrap_or_default();
-        is_by_own_agent && (summary.ends_with(" failed") || summary.ends_with(" interrupted"))
+        self.job_outcome().is_some_and(|outcome| outcome.state == JobState::Failed)
     }
 }
 
@@ -86,7 +110,7 @@ impl UnusedDirectory {
             return format!(
                 "{unused}: another file system is mounted there, so {unit} starts without that data unless you have \
                  copied it. Before this update, mount the new volume at another path, stop {unit}, and copy the data; \
-                 see docs/how-to/change-volumes.md"
+                 see docs/manual/volumes.md#move-data-to-another-volume"
             );
         }
         format!("{unused}; unless that is migrated, {unit} starts without it in {}", successors.join(" and "))

@@ -118,7 +118,7 @@ async fn update_list(
 impl Event {
     /// Returns the event of a job's end. For an unfinished job, that is the event to record after a reboot.
     ///
-    /// `proto::Event::is_failed_job` reads this text, also in the stored events of earlier releases.
+    /// `proto::Event::job_outcome` reads this text, also in the stored events of earlier releases.
     fn of(job: &VolumeJob) -> Self {
         let text = if job.is_finished() {
             let warnings = job.warnings.iter().map(|warning| format!("; warning: {warning}"));

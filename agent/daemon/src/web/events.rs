@@ -2,7 +2,7 @@
 
 use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
-use blixard_proto::state::{JobState, Label as _};
+use blixard_proto::state::Label as _;
 use serde::Serialize;
 
 /// An event with its text, in which control characters are escaped.
@@ -21,40 +21,18 @@ pub(super) fn describe(events: Vec<proto::Event>) -> Vec<DescribedEvent> {
     let described = events.into_iter().map(|event| DescribedEvent {
         sentence: escape(&sentence(&event)),
         details: escape(details(&event)),
-        job_outcome: outcome(&event).map_or("", |outcome| outcome.state().label()),
+        job_outcome: event.job_outcome().map_or("", |outcome| outcome.state.label()),
         event,
     });
     described.collect()
 }
 
-/// The audit entry of a finished volume job. Unlike the requests of an agent, it names that agent's host.
-struct Outcome<'a> {
-    host: &'a str,
-    summary: &'a str,
-    details: &'a str,
-}
-
-impl Outcome<'_> {
-    /// Returns the state with which the summary ends. A job that a reboot has interrupted has none, and has failed.
-    fn state(&self) -> JobState {
-        self.summary.rsplit(' ').next().and_then(JobState::from_label).unwrap_or(JobState::Failed)
-    }
-}
-
-fn outcome(event: &proto::Event) -> Option<Outcome<'_>> {
-    let host = event.person.strip_prefix("blixard@").filter(|host| *host == event.node)?;
-    let text = action(event);
-    let (summary, details) = text.split_once(": ").unwrap_or((text, ""));
-    Some(Outcome { host, summary, details })
-}
-
-/// Returns the text of an audit entry without its user.
-fn action(event: &proto::Event) -> &str {
-    event.reason.trim_prefix(&format!("{}: ", event.person))
-}
-
 fn details(event: &proto::Event) -> &str {
-    if event.person.is_empty() { event.reason.as_str() } else { outcome(event).map_or("", |outcome| outcome.details) }
+    if event.person.is_empty() {
+        event.reason.as_str()
+    } else {
+        event.job_outcome().map_or("", |outcome| outcome.details)
+    }
 }
 
 fn sentence(event: &proto::Event) -> String {
@@ -119,9 +97,9 @@ fn sentence(event: &proto::Event) -> String {
         "update-held" => format!("The update of {vm} waits for a decision"),
         "returning" => format!("{vm} is being rolled back"),
         "returned" => format!("{vm} was rolled back"),
-        "asked" => match outcome(event) {
-            Some(Outcome { host, summary, .. }) => format!("On {host}, {summary}"),
-            None => format!("{person} asked to {}", action(event)),
+        "asked" => match event.job_outcome() {
+            Some(outcome) => format!("On {node}, {}", outcome.summary),
+            None => format!("{person} asked to {}", event.action()),
         },
         // The server is of a later release.
         _ => {
