@@ -98,6 +98,10 @@ with subtest("the pages follow a failover, and say which answers they lack"):
     expect(points).to_contain_text(f"The list of jobs may be incomplete. No answer from {primary.name}.")
     expect(region(instance, "Log")).to_contain_text(f"Cannot load the log from {primary.name}")
     compare(instance, host)
+    moving = window(f"vms/{INSTANCE}")
+    moving.get_by_role("button", name="Move").click()
+    lost_target = moving.get_by_role("dialog").locator(f"option[value={primary.name}]")
+    expect(lost_target).to_contain_text("unreachable")
 
 with subtest("without a quorum, the pages predict no failover"):
     standby.succeed("systemctl stop blixard")
@@ -115,7 +119,9 @@ with subtest("no error outlasts the outage"):
     for page in [instance, during_outage, host]:
         expect(page.get_by_role("main")).not_to_contain_text(re.compile("Cannot|No answer|cluster recover"))
     compare(instance, during_outage, host)
+    expect(lost_target).not_to_contain_text("unreachable")
     during_outage.close()
+    moving.close()
 
 with subtest("a reboot is shown, and the failure of a job outlasts it"):
     expect(overview.get_by_role("row")).to_have_count(1)
