@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from preview import ask
 from remote import Failure, Host, printable
 
-# The exit statuses of `blixard plan --rehearse`. After any other, some VM was not rehearsed.
+# The exit statuses of `blixard plan --rehearse`. Any other is an error, after which nothing is known about the update.
 PASSED = "0"
+NOT_REHEARSED = "3"
 FAILED = "4"
 STATUS_MARK = "@@blixard-status@@"
 # The first line after the plan.
@@ -15,7 +16,7 @@ HEADINGS = ("Rehearsing ", "Nothing to rehearse")
 
 
 def rehearse(host: Host, manifest: str, *, is_dry_run: bool, vms: Sequence[str] = ()) -> None:
-    """Prints the results. Fails if a VM has failed, or if the user does not want to continue without a result."""
+    """Prints the results. Fails after an error or a failed VM, or if the user does not want to continue without a result."""
     host.say("rehearsing the changed VMs; each boots twice")
     status = show_rehearsal(host, manifest, vms)
     if status == FAILED:
@@ -23,6 +24,10 @@ def rehearse(host: Host, manifest: str, *, is_dry_run: bool, vms: Sequence[str] 
                       "fix the VM; `blixard vm try VM --runner PATH` opens a shell in a copy with its new runner")
     if status == PASSED:
         return
+    if status != NOT_REHEARSED:
+        raise Failure(f"the rehearsal has exited with status {status}; no host was switched, and no VM was changed",
+                      "remove the cause above, or deploy without --rehearse")
+
     print("warning: the update was not rehearsed for every VM", flush=True)
     if not is_dry_run:
         ask("Deploy anyway?", "remove the cause above, or deploy without --rehearse")

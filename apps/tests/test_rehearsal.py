@@ -60,10 +60,13 @@ class Rehearsals(LocalHostTest):
         deploy.show_unused_directories({self.host: "/pinned/manifest"}, {"cluster": {"featureLevel": 12}})
         self.assertIn("behind; its update waits for `blixard vm update db`", self.output.getvalue())
 
-    def test_any_other_status_is_a_warning_and_a_terminal_is_asked(self):
-        for count, status in enumerate([1, 2, 3, 127], 1):
-            self.rehearse(status)
-            self.assertEqual(self.output.getvalue().count("was not rehearsed"), count)
+    def test_an_error_stops_the_deployment_also_without_a_terminal(self):
+        for status in [1, 2, 127, 137]:
+            self.assertRaisesRegex(Failure, f"exited with status {status};", self.rehearse, status)
+
+    def test_a_vm_that_cannot_be_rehearsed_is_a_warning_and_a_terminal_is_asked(self):
+        self.rehearse(3)
+        self.assertIn("was not rehearsed", self.output.getvalue())
         self.rehearse(3, answer="y\n")
         self.assertRaisesRegex(Failure, "cancelled", self.rehearse, 3, "\n")
 
