@@ -12,7 +12,7 @@ from resolvers import search_domains
 from zfs_pools import declared_pools, pool_settings
 
 SCRIPTED_INITRD = ("it boots with the scripted initrd, which systemd replaces; if it runs commands of its own there, or is "
-                   'unlocked remotely, follow "Leave the scripted initrd" in Blixard\'s docs/reference/survey.md')
+                   'unlocked remotely, follow "Leave the scripted initrd" in Blixard\'s docs/manual/requirements.md')
 # The generator of NixOS 22.11 and earlier sets this option, which no longer exists.
 REMOVED_OPTION = "hardware.video.hidpi.enable"
 

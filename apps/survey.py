@@ -22,7 +22,7 @@ NEEDS_BUILDER = """it is aarch64, so this workstation needs a remote builder for
   On NixOS, set boot.binfmt.emulatedSystems = [ "aarch64-linux" ]."""
 GENERATED_HEADER = "# Do not modify this file!"
 UNCHECKED = """is the plain output of nixos-generate-config, which can lack RAID, LUKS, mount options and kernel parameters.
-  Before the next reboot, follow "Check an existing hardware file" in Blixard's docs/reference/survey.md."""
+  Before the next reboot, follow "Check an existing hardware file" in Blixard's docs/manual/requirements.md."""
 
 
 def argument_parser() -> argparse.ArgumentParser:

@@ -23,7 +23,7 @@ pub struct Socket {
 /// The output format.
 #[derive(Args, Debug, Clone, Copy)]
 pub struct OutputFormat {
-    /// Print JSON (stable format; see docs/reference/formats.md)
+    /// Print JSON (stable format; see docs/reference/json.md)
     #[arg(long)]
     pub json: bool,
 }

@@ -1,4 +1,4 @@
-# Why a VM's disks would lose data in normal operation; see docs/reference/hypervisors.md. Each message names the fix.
+# Why a VM's disks would lose data in normal operation; see docs/manual/hypervisors.md. Each message names the fix.
 { lib }:
 vm:
 let

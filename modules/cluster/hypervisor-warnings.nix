@@ -1,4 +1,4 @@
-# Warnings about what a VM's hypervisor lacks; see docs/reference/hypervisors.md.
+# Warnings about what a VM's hypervisor lacks; see docs/manual/hypervisors.md.
 { lib }:
 vm:
 let

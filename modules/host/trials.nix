@@ -1,4 +1,4 @@
-# The unit of a test copy, which a volume job starts. It is what isolates the copy; see docs/design/test-copies.md.
+# The unit of a test copy, which a volume job starts. It is what isolates the copy; see docs/internals/backups.md.
 #
 # %i is INSTANCE.JOB. The paths are those of agent/host/src/trial/directory.rs.
 {

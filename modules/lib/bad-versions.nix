@@ -1,7 +1,7 @@
 # The known faults of hypervisor releases. Returns those that affect a guest, given its microvm.nix configuration.
 #
 # A fault exists from version `since` and before version `until`. It has either a `workaround`, which changes the configuration of
-# each replica, or an `effect` and an `instead` for a warning. docs/reference/hypervisors.md lists them for users.
+# each replica, or an `effect` and an `instead` for a warning. docs/manual/hypervisors.md lists them for users.
 { lib }:
 microvm:
 let

@@ -57,7 +57,13 @@ let
     "url = \"…\"; hash = \"…\"" = "url = \"https://example.org/a.iso\"; hash = lib.fakeHash";
   };
 
-  # A page that mentions bridges has told the reader to create them.
+  # A section that mentions bridges has told the reader to create them, and so has the whole chapter on them.
+  assumesBridges =
+    page: text:
+    baseNameOf page == "lan-networks.md"
+    || lib.any (section: hasInfix text section && hasInfix "bridge" section) (
+      lib.splitString "\n## " (lib.readFile page)
+    );
   withBridges = {
     "site.nix" = builtins.toFile "site.nix" (
       lib.replaceStrings [ "bridge = false" ] [ "bridge = true" ] (lib.readFile (filledIn "site.nix"))
@@ -85,7 +91,7 @@ let
     page: name: text:
     let
       target = if isOfCluster text then "vms.nix" else "host.nix";
-      edited = lib.optionalAttrs (hasInfix "bridge" (lib.readFile page)) withBridges // {
+      edited = lib.optionalAttrs (assumesBridges page text) withBridges // {
         ${target} = pastedInto target text;
       };
       hosts = import ../../hosts/cluster.nix {
@@ -115,7 +121,7 @@ let
       lib.nameValuePair name (check page name text)
     ) (examplesOf page);
   pages = lib.concatMap lib.filesystem.listFilesRecursive [
-    ../../docs/how-to
+    ../../docs/manual
     ../../docs/tutorials
   ];
 in

@@ -18,7 +18,7 @@ alpha.succeed("mkdir -p -m 755 /run/secrets; echo secret > /run/secrets/token")
 wanted = image_manifest(servers, {"debian": SOURCE})
 # QEMU by hand has no standby either.
 del wanted["vms"]["debian"]["volumes"]
-# As in the how-to guide. It starts no process in the guest.
+# As in the manual. It starts no process in the guest.
 wanted["vms"]["debian"]["ready"] = "exec:true"
 (runner,) = wanted["vms"]["debian"]["runners"]
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 HARDWARE = ROOT / "tests/scenarios/docs/getting_started_works_as_written/hardware.nix"
+EXISTING_FLAKE = "docs/tutorials/existing-flake.md"
 # The flake that a reader already has, with the additions that the pages describe.
 OWN_FLAKE = """{
   inputs.nixpkgs.url = "github:NixOS/nixpkgs/nixos-unstable";
@@ -78,9 +79,9 @@ def commit_work_tree(clone: Path) -> None:
 
 
 def extend_own_flake(page: str, clone: Path, flake: Path) -> None:
-    """Follows a page that adds an input and a module to an existing flake."""
+    """Adds the tutorial's input and the first module of a page to an existing flake."""
     flake.mkdir()
-    (flake / "flake.nix").write_text(OWN_FLAKE.replace("INPUTS", shell(blocks(page, "sh")[0], clone)))
+    (flake / "flake.nix").write_text(OWN_FLAKE.replace("INPUTS", shell(blocks(EXISTING_FLAKE, "sh")[0], clone)))
     (flake / "module.nix").write_text(blocks(page, "nix")[0])
     shutil.copy(HARDWARE, flake)
 
@@ -158,7 +159,7 @@ def main(scratch: Path) -> None:
     flakes = scratch / "flakes"
     flakes.mkdir()
     extend_own_flake("README.md", clone, flakes / "quick-start")
-    extend_own_flake("docs/tutorials/existing-flake.md", clone, flakes / "existing-flake")
+    extend_own_flake(EXISTING_FLAKE, clone, flakes / "existing-flake")
     use_template(clone, flakes / "getting-started", query="")
     use_template(clone, flakes / "getting-started-on-a-branch", query="&ref=main")
     for flake in sorted(flakes.iterdir()):

@@ -1,4 +1,4 @@
-//! Confines the programs of a runner or a task to their own VM. `docs/design/confinement.md` has the reasons.
+//! Confines the programs of a runner or a task to their own VM. `docs/internals/guests.md` has the reasons.
 //!
 //! The invariants are:
 //!

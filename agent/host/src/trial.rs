@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The unit isolates the copy: it has no link to the host's network, and can write only to its own directory. It ends when
-//! its connection to the job closes. `docs/design/test-copies.md` has the reasons.
+//! its connection to the job closes. `docs/internals/backups.md` has the reasons.
 
 mod attach;
 mod console;

@@ -1,10 +1,10 @@
 //! The firewalls of VMs as hosts need them: with addresses in place of names.
 //!
-//! docs/design/firewalls.md has the reasons. The invariants are:
+//! docs/internals/networking.md has the reasons. The invariants are:
 //!
 //! 1. A guest with a firewall has its rules from its first frame to its last, on every host.
 //! 2. In a filtered direction, only a rule lets a connection begin, apart from the fixed exceptions in
-//!    docs/reference/firewalls.md.
+//!    docs/manual/firewalls.md.
 //! 3. Translation hides no client: a tap trusts another host's address only where that host checks what it sends.
 //! 4. No TCP connection depends on the state of a host's rules.
 //! 5. A host that cannot install rules keeps the previous ones, starts no such guest, and reports that.

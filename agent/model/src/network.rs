@@ -1,6 +1,6 @@
 //! What hosts tell the cluster about their tunnels, and what each host must know to connect and filter its guests.
 //!
-//! docs/design/networks.md has the reasons. The invariants are:
+//! docs/internals/networking.md has the reasons. The invariants are:
 //!
 //! 1. No guest can claim an address of a host.
 //! 2. On a private network, a guest sends only from its own addresses, from its first frame on. It reaches no other

@@ -1,6 +1,6 @@
 //! What hosts must know to forward the connections of services, and what they report about that.
 //!
-//! docs/design/services.md has the reasons. The invariants are:
+//! docs/internals/networking.md has the reasons. The invariants are:
 //!
 //! 1. A host sends a new connection only to a replica that is ready in its directory, and refuses it if none is.
 //!    While no replica is known to be ready and reachable, those count that fail only the default check and still

@@ -88,7 +88,7 @@ pub struct PublishedPort {
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Problem {
-    /// A stable code, such as host-unreachable. docs/reference/troubleshooting.md lists them.
+    /// A stable code, such as host-unreachable. docs/reference/problems.md lists them.
     #[prost(string, tag = "1")]
     pub code: ::prost::alloc::string::String,
     /// error or notice. Only errors make the cluster unhealthy.
@@ -939,7 +939,7 @@ pub struct Event {
     /// Unix time in milliseconds, by the leader's clock.
     #[prost(uint64, tag = "3")]
     pub at: u64,
-    /// One word; see docs/reference/formats.md.
+    /// One word; see docs/reference/json.md.
     #[prost(string, tag = "4")]
     pub kind: ::prost::alloc::string::String,
     /// The instance, such as web-0. Empty if the event is not about an instance.
@@ -1430,7 +1430,7 @@ pub struct VolumeReport {
     /// One for each floating address that the host can get from its provider.
     #[prost(message, repeated, tag = "11")]
     pub provider_routes: ::prost::alloc::vec::Vec<ProviderRoute>,
-    /// The id of the host's current boot. Empty in the reports of earlier releases.
+    /// The id of the host's current boot, until the host has registered it. Empty in the reports of earlier releases.
     #[prost(string, tag = "12")]
     pub boot: ::prost::alloc::string::String,
 }
@@ -1501,7 +1501,7 @@ pub struct SetAsideCopy {
     /// When a standby's copy was last current, or when a primary's volumes were set aside, as Unix time in milliseconds.
     #[prost(uint64, tag = "2")]
     pub at: u64,
-    /// Such as abandoned, former-standby or copies-differed. docs/reference/volumes.md lists all.
+    /// Such as abandoned, former-standby or copies-differed. docs/manual/volumes.md lists all.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
     /// Whether a power loss or a disk error may have cost the copy some of its last writes.

@@ -1,7 +1,7 @@
 //! The states that the API reports, with their labels on the wire and in JSON.
 //!
 //! To add a state, add a line to its enum here. The compiler then reports each match that needs a decision, and
-//! `tests/states.rs` reports each list in `api.proto`, `docs/reference/formats.md` and the web UI that lacks it.
+//! `tests/states.rs` reports each list in `api.proto`, `docs/reference/json.md` and the web UI that lacks it.
 //!
 //! Messages carry the label as a string, because a newer agent may send a state that this build does not know. Display
 //! the field (`instance.state`), and branch on the method of the same name (`instance.state()`). The method returns

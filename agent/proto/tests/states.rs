@@ -1,12 +1,12 @@
-//! Keeps the lists of states in `api.proto`, `docs/reference/formats.md` and the web UI in step with the enums.
+//! Keeps the lists of states in `api.proto`, `docs/reference/json.md` and the web UI in step with the enums.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use blixard_proto::api::{Instance, Node};
 use blixard_proto::state::{
-    Availability, InstanceState, JobState, Label, LeaseState, MemberRole, RolloutPhase, StandbyPurpose, SyncState,
-    TaskState, TokenState, VolumeOperation, VolumeState,
+    Availability, InstanceState, JobState, Label, LeaseState, MemberRole, MigrationPhase, RolloutPhase, ShutdownPhase,
+    StandbyPurpose, SyncState, TaskState, TokenState, VolumeOperation, VolumeState,
 };
 
 fn read(path: &str) -> String {
@@ -55,20 +55,25 @@ fn the_comments_in_api_proto_list_every_state() {
 
 #[test]
 fn the_json_reference_lists_every_state() {
-    let page = read("../../docs/reference/formats.md");
-    for (field, expected) in [
-        ("vms[].state", labels::<InstanceState>()),
-        ("nodes[].role", labels::<MemberRole>()),
-        ("nodes[].availability", labels::<Availability>()),
-        ("nodes[].lease", labels::<LeaseState>()),
-        ("volumes[].state", labels::<VolumeState>()),
-        ("vms[].standby.purpose", labels::<StandbyPurpose>()),
-        ("vms[].standby.state", labels::<SyncState>()),
-        ("tasks[].state", labels::<TaskState>()),
-        ("updates[].state", labels::<RolloutPhase>()),
+    let page = read("../../docs/reference/json.md");
+    for (heading, field, expected) in [
+        ("Instance", "state", labels::<InstanceState>()),
+        ("Instance", "migration.phase", labels::<MigrationPhase>()),
+        ("Host", "role", labels::<MemberRole>()),
+        ("Host", "availability", labels::<Availability>()),
+        ("Host", "lease", labels::<LeaseState>()),
+        ("Standby", "purpose", labels::<StandbyPurpose>()),
+        ("Standby", "state", labels::<SyncState>()),
+        ("Update", "state", labels::<RolloutPhase>()),
+        ("Volume job", "state", labels::<JobState>()),
+        ("`blixard status`", "shutdown", labels::<ShutdownPhase>()),
+        ("Volumes", "volumes[].state", labels::<VolumeState>()),
+        ("Tasks", "tasks[].state", labels::<TaskState>()),
+        ("`blixard token ls`", "tokens[].state", labels::<TokenState>()),
     ] {
-        let listed: BTreeSet<_> = quoted(between(&page, &format!("| `{field}` |"), "\n")).collect();
-        assert_eq!(listed, expected, "{field}");
+        let (_, section) = page.split_once(&format!("# {heading}\n")).expect(heading);
+        let listed: BTreeSet<_> = quoted(between(section, &format!("| `{field}` |"), "\n")).collect();
+        assert_eq!(listed, expected, "{heading}: {field}");
     }
 }
 

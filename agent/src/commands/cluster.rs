@@ -118,7 +118,7 @@ Examples:
     /// to this host are lost. VMs with manual failover on this host keep running, and those with automatic failover
     /// must restart. No VM starts until every other host has rejoined or is declared dead, and all standbys count as
     /// out of sync. The command describes its effects and prompts for confirmation. See
-    /// docs/how-to/recover-a-cluster.md for the full procedure.
+    /// docs/manual/recovery.md for the full procedure.
     #[command(after_long_help = "\
 Examples:
   systemctl stop blixard

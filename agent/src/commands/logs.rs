@@ -42,7 +42,7 @@ pub struct LogsArgs {
     /// Number of most recent lines to show [default: 100, or all with --since]
     #[arg(long, short = 'n', visible_alias = "tail", value_name = "NUMBER")]
     lines: Option<u32>,
-    /// Print one JSON object per line, in the stable format described in docs/reference/formats.md
+    /// Print one JSON object per line, in the stable format described in docs/reference/json.md
     #[arg(long)]
     json: bool,
     #[command(flatten)]

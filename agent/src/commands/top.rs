@@ -33,7 +33,7 @@ pub struct TopArgs {
     /// Print one sample and exit; implied if standard output is not a terminal
     #[arg(long)]
     once: bool,
-    /// Print one sample as JSON, in the stable format described in docs/reference/formats.md
+    /// Print one sample as JSON, in the stable format described in docs/reference/json.md
     #[arg(long)]
     json: bool,
     /// Order of the rows; all but name put the highest usage first

@@ -10,16 +10,17 @@ use crate::client::remote::RemoteError;
 use crate::commands::fit::FitError;
 
 macro_rules! error_codes {
-    ($($variant:ident = $code:literal,)*) => {
-        /// The kind of a CLI error. A released code is never renamed or reused. `docs/reference/formats.md` explains each.
+    ($($(#[doc = $meaning:literal])+ $variant:ident = $code:literal,)*) => {
+        /// The kind of a CLI error. A released code is never renamed or reused.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum ErrorCode {
             $($variant,)*
         }
 
         impl ErrorCode {
+            /// The rows for `docs/reference/errors.md`, in which the comment of a code is its meaning.
             #[cfg(test)]
-            const ALL: &[Self] = &[$(Self::$variant,)*];
+            const DOCUMENTED: &str = concat!($("| `", $code, "` |", $($meaning,)+ " |\n",)*);
 
             pub fn as_str(self) -> &'static str {
                 match self {
@@ -31,32 +32,59 @@ macro_rules! error_codes {
 }
 
 error_codes! {
+    /// The command line is invalid.
     Usage = "usage",
+    /// The CLI cannot connect to the agent. No request was sent.
     AgentUnreachable = "agent-unreachable",
+    /// The host's certificate does not match the cluster or the CA in the identity file.
     AgentUntrusted = "agent-untrusted",
+    /// The connection was lost during the command. The outcome of a change is unknown.
     ConnectionLost = "connection-lost",
+    /// The agent cannot serve the request now, for example without a leader or before it has joined.
     Unavailable = "unavailable",
+    /// The operation did not complete in time. It may still complete.
     Timeout = "timeout",
+    /// The user has expired or was removed.
     Unauthenticated = "unauthenticated",
+    /// The user's role, or the permissions of the socket, do not allow the command.
     PermissionDenied = "permission-denied",
+    /// A value in the request is invalid or ambiguous.
     InvalidArgument = "invalid-argument",
+    /// `config.toml` cannot be read or is invalid.
     InvalidConfig = "invalid-config",
+    /// The manifest file is invalid.
     InvalidManifest = "invalid-manifest",
+    /// A user's identity cannot be read or created.
     IdentityFailed = "identity-failed",
+    /// The named VM, host or other object does not exist.
     NotFound = "not-found",
+    /// The object or file already exists.
     AlreadyExists = "already-exists",
+    /// The cluster's current state does not allow the change.
     FailedPrecondition = "failed-precondition",
+    /// A limit was reached.
     ResourceExhausted = "resource-exhausted",
+    /// The agent does not support the command.
     Unsupported = "unsupported",
+    /// The command must run locally, on a particular host.
     WrongHost = "wrong-host",
+    /// The confirmation was not given. Nothing was changed.
     NotConfirmed = "not-confirmed",
+    /// The operation was cancelled or cannot complete.
     Aborted = "aborted",
+    /// A backup of the cluster or of an instance's volumes failed.
     BackupFailed = "backup-failed",
+    /// Restoring volumes failed.
     RestoreFailed = "restore-failed",
+    /// Recovering, restoring or rejoining the cluster failed.
     RecoveryFailed = "recovery-failed",
+    /// Adopting a VM or importing a volume failed.
     ImportFailed = "import-failed",
+    /// The fence cannot be started or stopped.
     FenceFailed = "fence-failed",
+    /// A local file, program or port cannot be used.
     Io = "io",
+    /// The agent reported an unexpected error.
     Internal = "internal",
 }
 
@@ -167,14 +195,12 @@ fn rpc_code(code: Code) -> ErrorCode {
 
 #[cfg(test)]
 mod tests {
+    use blixard_testkit::generated::assert_table_current;
+
     use super::*;
 
     #[test]
-    fn the_docs_list_exactly_the_error_codes() {
-        let page =
-            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/formats.md")).unwrap();
-        let (_, table) = page.split_once("| error code | meaning |\n| --- | --- |\n").unwrap();
-        let rows = table.lines().map_while(|line| line.strip_prefix("| `")?.split('`').next());
-        assert_eq!(rows.collect::<Vec<_>>(), ErrorCode::ALL.iter().map(|code| code.as_str()).collect::<Vec<_>>());
+    fn the_reference_of_error_codes_is_up_to_date() {
+        assert_table_current("docs/reference/errors.md", "General error codes", ErrorCode::DOCUMENTED);
     }
 }

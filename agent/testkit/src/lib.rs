@@ -4,6 +4,7 @@
 
 pub mod fixture;
 pub mod fuzz;
+pub mod generated;
 pub mod log_image;
 pub mod random;
 pub mod samples;

@@ -22,7 +22,7 @@ struct Example {
 #[test]
 fn every_command_in_the_docs_parses() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let folders = ["", "docs/tutorials", "docs/how-to", "docs/concepts", "docs/reference", "docs/design"];
+    let folders = ["", "docs/tutorials", "docs/manual", "docs/reference", "docs/internals"];
     let files = folders.into_iter().flat_map(|folder| root.join(folder).read_dir().unwrap());
     let pages = files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "md"));
     let mut parsed = 0;

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 mod command_line;
 mod files;
 mod module;
-mod printed;
+pub mod printed;
 mod protocols;
 mod rendered;
 mod routes;

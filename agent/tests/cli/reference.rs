@@ -1,5 +1,7 @@
 //! Generates and checks the CLI reference: everything below the marker in `docs/reference/command-line.md`.
 
+mod json;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -107,8 +109,9 @@ fn paragraphs(command: &Command) -> String {
 
 /// Converts the paths of other docs pages in help text to Markdown links.
 fn linked(text: &str) -> String {
-    text.replace("docs/reference/formats.md", "[Formats](formats.md)")
-        .replace("docs/how-to/recover-a-cluster.md", "[Recover a cluster](../how-to/recover-a-cluster.md)")
+    text.replace("docs/reference/formats.md", "[File formats](formats.md)")
+        .replace("docs/reference/json.md", "[JSON output](json.md)")
+        .replace("docs/manual/recovery.md", "[Cluster backup and disaster recovery](../manual/recovery.md)")
 }
 
 /// Returns the long form of an option, such as `--follow`, or the value name of a positional argument.

@@ -31,7 +31,7 @@ const RULES: &[Rule] = &[
     layers::runner_files,
     levels::outside_stored_data,
     pages::lost_links,
-    pages::long_guides,
+    pages::lost_references,
     pages::unlisted_pages,
     pages::unexplained_fields,
     pages::unsaid_messages,

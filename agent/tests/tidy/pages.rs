@@ -5,21 +5,13 @@ use serde_json::Value;
 use super::source::{Source, numbered};
 
 const SUMMARY: &str = "docs/SUMMARY.md";
-const GUIDES: &str = "docs/how-to/";
-const MAX_GUIDE_LINES: usize = 100;
 const FORMATS: &str = "docs/reference/formats.md";
-const FAILURES: &str = "docs/reference/troubleshooting.md";
+const FAILURES: &str = "docs/manual/troubleshooting.md";
 
-/// Lists of the fields that a format has, and the section of `docs/reference/formats.md` about it; in the first, each line begins with the
-/// command that prints the field. A file is identified by the end of its path.
-const FIELDS: &[(&str, &str)] = &[
-    ("interfaces/json.txt", ""),
-    ("interfaces/config.txt", "config.toml"),
-    ("interfaces/manifest.txt", "manifest.json"),
-];
-const STATUS: (&str, &str) = ("cli/status.json", "blixard status --json");
-/// The section of an output whose elements have the fields of `blixard status --json`, too.
-const WITH_STATUS: &str = "blixard vm show --json";
+/// Lists of the fields that a file format has, and the section of `docs/reference/formats.md` about it. A list is
+/// identified by the end of its path.
+const FIELDS: &[(&str, &str)] =
+    &[("interfaces/config.txt", "config.toml"), ("interfaces/manifest.txt", "manifest.json")];
 
 /// The finding for a file that a rule requires and the repository does not have.
 fn missing(path: &str) -> Vec<String> {
@@ -33,12 +25,7 @@ pub fn lost_links(sources: &[Source]) -> Vec<String> {
         for (line, link) in links(page).filter(|(_, link)| !link.contains("://")) {
             let (path, heading) = link.split_once('#').unwrap_or((&link, ""));
             let path = if path.is_empty() { page.path.clone() } else { beside(&page.path, path) };
-            let target = sources.iter().find(|source| source.path == path);
-            let is_there = match target {
-                Some(target) => heading.is_empty() || headings(target).any(|(_, name)| anchor(&name) == heading),
-                None => heading.is_empty() && sources.iter().any(|source| source.below(&format!("{path}/")).is_some()),
-            };
-            if !is_there {
+            if !exists(sources, &path, heading) {
                 found.push(page.at(line, format_args!("the link {link} leads nowhere")));
             }
         }
@@ -46,14 +33,33 @@ pub fn lost_links(sources: &[Source]) -> Vec<String> {
     found
 }
 
-/// A how-to guide that does not fit on two screens.
-pub fn long_guides(sources: &[Source]) -> Vec<String> {
-    let guides: Vec<_> = sources.iter().filter(|source| source.below(GUIDES).is_some()).collect();
-    if guides.is_empty() {
-        return missing(GUIDES);
+/// A page or a heading that a message, an option or a comment names, and that isn't there.
+pub fn lost_references(sources: &[Source]) -> Vec<String> {
+    let is_boundary = |c: char| !c.is_ascii_alphanumeric() && !"/-#.".contains(c);
+    // The examples of this file name other pages, and a recorded release names those that it had.
+    let is_exempt = |source: &Source| source.is("tidy/pages.rs") || source.path.contains("/released/");
+
+    let mut found = Vec::new();
+    for source in sources.iter().filter(|source| !is_exempt(source)) {
+        for (line, text) in numbered(&source.text).filter(|(_, text)| text.contains("docs/")) {
+            for word in text.split(is_boundary).map(|word| word.trim_end_matches('.')) {
+                let (path, heading) = word.split_once('#').unwrap_or((word, ""));
+                let is_page = path.starts_with("docs/") && path.strip_suffix(".md").is_some();
+                if is_page && !exists(sources, path, heading) {
+                    found.push(source.at(line, format_args!("{word} does not exist")));
+                }
+            }
+        }
     }
-    let long = guides.into_iter().filter(|guide| guide.text.lines().count() > MAX_GUIDE_LINES);
-    long.map(|guide| guide.at(MAX_GUIDE_LINES, "split this guide, or move its edge cases to the reference")).collect()
+    found
+}
+
+/// Returns whether the repository has this file or folder, and in it the heading with this anchor, unless that is empty.
+fn exists(sources: &[Source], path: &str, heading: &str) -> bool {
+    match sources.iter().find(|source| source.path == path) {
+        Some(target) => heading.is_empty() || headings(target).any(|(_, name)| anchor(&name) == heading),
+        None => heading.is_empty() && sources.iter().any(|source| source.below(&format!("{path}/")).is_some()),
+    }
 }
 
 /// A page of `docs/` that the book leaves out.
@@ -69,38 +75,27 @@ pub fn unlisted_pages(sources: &[Source]) -> Vec<String> {
     unlisted.map(|page| page.at(1, format_args!("{SUMMARY} doesn't list this page"))).collect()
 }
 
-/// A field of a format that no table in its section of `docs/reference/formats.md` explains.
+/// A field of a file format that no table in its section of `docs/reference/formats.md` explains.
 pub fn unexplained_fields(sources: &[Source]) -> Vec<String> {
     let Some(page) = sources.iter().find(|source| source.path == FORMATS) else { return missing(FORMATS) };
-    let mut lists = FIELDS.iter().chain([&STATUS]);
-    if let Some((path, _)) = lists.find(|(path, _)| !sources.iter().any(|source| source.is(path))) {
+    if let Some((path, _)) = FIELDS.iter().find(|(path, _)| !sources.iter().any(|source| source.is(path))) {
         return missing(path);
     }
     let mut fields = examples(page);
     for source in sources {
-        if source.is(STATUS.0) {
-            let example = serde_json::from_str(&source.text).expect("another test compares it with what is printed");
-            fields.extend(leaves(&example).into_iter().map(|field| (STATUS.1.to_owned(), field)));
-        }
         for (_, section) in FIELDS.iter().filter(|(path, _)| source.is(path)) {
-            fields.extend(source.text.lines().map(|line| listed_field(line, section)));
+            fields.extend(source.text.lines().map(|line| ((*section).to_owned(), listed_field(line))));
         }
     }
     let rows = explained(page);
-    let explains = |section: &str, field: &str| {
-        let of_status = section == WITH_STATUS;
-        let mut own = rows.iter().filter(|(of, _)| of == section || of_status && of == STATUS.1);
-        // The page lists the fields of a standby once.
-        let field = field.replace("previousStandby.", "standby.");
-        own.any(|(_, row)| begins(row, &field))
-    };
+    let explains = |section: &str, field: &str| rows.iter().any(|(of, row)| of == section && begins(row, field));
     let mut found: Vec<_> = fields.iter().filter(|(section, field)| !explains(section, field)).collect();
     found.sort_unstable();
     found.dedup();
     found.into_iter().map(|(section, field)| format!("{FORMATS}: {section}: {field} isn't explained")).collect()
 }
 
-/// A message in the tables of `docs/reference/troubleshooting.md` that no program says any more.
+/// A message in the tables of `docs/manual/troubleshooting.md` that no program says any more.
 pub fn unsaid_messages(sources: &[Source]) -> Vec<String> {
     let has_messages = |page: &&Source| page.text.lines().flat_map(first_cell).next().is_some();
     let Some(page) = sources.iter().find(|source| source.path == FAILURES).filter(has_messages) else {
@@ -181,10 +176,6 @@ fn explained(page: &Source) -> Vec<(String, String)> {
             section = name;
         }
         rows.extend(first_cell(line).map(|field| (section.clone(), field.replace("[]", ""))));
-        // The words for kinds of events stand together.
-        if let Some((_, kinds)) = line.strip_prefix("| ").and_then(|row| row.split_once(" | ")) {
-            rows.extend(kinds.split('`').skip(1).step_by(2).map(|kind| (section.clone(), format!("kind.{kind}"))));
-        }
     }
     rows
 }
@@ -228,14 +219,9 @@ fn leaves(value: &Value) -> Vec<String> {
     }
 }
 
-/// Section and path of a line such as `status.nodes.*.name: text` or `vms.web.vcpus = 1`.
-fn listed_field(line: &str, section: &str) -> (String, String) {
-    let name = line.split([':', '=']).next().unwrap_or(line).trim().replace(".*", "");
-    if !section.is_empty() {
-        return (section.to_owned(), name);
-    }
-    let (subcommand, field) = name.split_once('.').unwrap_or((&name, ""));
-    (format!("blixard {subcommand} --json"), field.to_owned())
+/// The path in a line such as `vms.web.vcpus = 1`.
+fn listed_field(line: &str) -> String {
+    line.split([':', '=']).next().unwrap_or(line).trim().replace(".*", "")
 }
 
 /// Whether a row such as `vms.NAME.requires.KEY` is about this field, or about all that is in it.
@@ -259,7 +245,7 @@ mod tests {
 
     #[test]
     fn a_rule_fails_if_its_files_are_missing() {
-        for rule in [long_guides, unlisted_pages, unexplained_fields, unsaid_messages] {
+        for rule in [unlisted_pages, unexplained_fields, unsaid_messages] {
             assert_eq!(rule(&[]).len(), 1);
         }
         assert_eq!(unexplained_fields(&[Source::new(FORMATS, "")]), missing(FIELDS[0].0));
@@ -281,9 +267,12 @@ mod tests {
     }
 
     #[test]
-    fn a_long_guide_is_found() {
-        let long = |lines: usize| long_guides(&[Source::new("docs/how-to/a.md", "text\n".repeat(lines))]).len();
-        assert_eq!([MAX_GUIDE_LINES, MAX_GUIDE_LINES + 1].map(long), [0, 1]);
+    fn a_message_that_names_a_missing_page_or_heading_is_found() {
+        let lost = |name: &str| {
+            let program = Source::new("apps/a.py", format!("print('hint: see {name}.')"));
+            lost_references(&[program, Source::new("docs/a.md", "# A page")]).len()
+        };
+        assert_eq!(["docs/a.md", "docs/a.md#a-page", "docs/b.md", "docs/a.md#b"].map(lost), [0, 0, 1, 1]);
     }
 
     #[test]
@@ -302,10 +291,8 @@ mod tests {
                 "## manifest.json\n```json\n{{ \"vms\": {{ \"web\": {{ \"runners\": [1] }} }} }}\n```\n{rows}\n"
             );
             let listed = Source::new("agent/tests/cli/interfaces/manifest.txt", "vms.web.requires.zone = \"a\"");
-            let [json, config] = [FIELDS[0].0, FIELDS[1].0].map(|path| Source::new(path, ""));
-            let status = Source::new(STATUS.0, "{ \"leader\": 1 }");
-            let text = format!("{text}## {}\n| `leader` | the leader |\n", STATUS.1);
-            unexplained_fields(&[Source::new(FORMATS, text), listed, json, config, status])
+            let config = Source::new(FIELDS[0].0, "");
+            unexplained_fields(&[Source::new(FORMATS, text), listed, config])
         };
         assert!(page("| `vms.NAME.runners[]` | its runners |\n| `vms.NAME.requires.KEY` | a label |").is_empty());
         assert_eq!(page("| `vms.NAME.runners[]` | its runners |").len(), 1);

@@ -11,7 +11,7 @@ use blixard_model::types::{InstanceId, StorePath};
 
 use crate::state::{CachedState, Owner, Placement, State};
 
-const RENAME_ADVICE: &str = "; to use them under a new name, first follow the guide \"Rename or clone a VM\"";
+const RENAME_ADVICE: &str = "; to use them under a new name, first follow docs/manual/volumes.md#rename-a-vm";
 
 /// The planned change of one instance.
 #[derive(Clone, PartialEq, Eq, Debug)]

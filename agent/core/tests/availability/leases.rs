@@ -1,4 +1,4 @@
-//! No lease ends within the limits of `docs/reference/requirements.md`.
+//! No lease ends within the limits of `docs/manual/requirements.md`.
 
 use super::for_each_seed;
 use super::server::Mutation;

@@ -1,6 +1,6 @@
 //! The code and the encoding of every refusal, which `apply` stores from feature level 7 on.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::str::FromStr;
 
@@ -11,6 +11,8 @@ use blixard_model::refusal::{CopyRefusal, InstanceList, MigrationRefusal, NodeRe
 use blixard_model::types::{
     Availability, ClusterId, Exit, Generation, Level, NodeEpoch, NodeId, TaskId, Term, TokenId,
 };
+use blixard_testkit::generated::assert_table_current;
+use serde::de::DeserializeOwned;
 
 use super::{bytes, golden_fields, hex};
 
@@ -187,4 +189,34 @@ fn refusal_codes_are_distinct_and_kebab_case() {
     for code in codes {
         assert!(code.split('-').all(is_word), "{code}");
     }
+}
+
+/// Returns every variant of the reason `T` by decoding each position, so that a new variant cannot be forgotten.
+fn reasons<T: DeserializeOwned>() -> Vec<T> {
+    let beta = NodeRef { id: NodeId(2), name: Some(parse("beta")) };
+    let mut reasons = Vec::new();
+    for index in 0..u8::MAX {
+        // A variant without a field ignores the node.
+        match postcard::from_bytes(&postcard::to_vec(&(index, &beta)).unwrap()) {
+            Ok(reason) => reasons.push(reason),
+            Err(postcard::DeserializerError::Custom(_)) => break,
+            Err(error) => panic!("variant {index} has a field other than a node: {error}"),
+        }
+    }
+    reasons
+}
+
+#[test]
+fn the_reference_of_refusals_is_up_to_date() {
+    let mut refusals = samples();
+    refusals.extend(reasons().into_iter().map(|why| Refusal::Copy { instance: parse("db-1"), why }));
+    refusals.extend(reasons().into_iter().map(|why| Refusal::Migration { instance: parse("db-1"), why }));
+
+    let mut rows = BTreeMap::new();
+    for refusal in refusals {
+        let text = refusal.to_string();
+        let (message, hint) = text.split_once("\nhint: ").unwrap_or((&text, ""));
+        rows.insert(refusal.code(), format!("| `{}` | {message} | {hint} |\n", refusal.code()));
+    }
+    assert_table_current("docs/reference/errors.md", "Refusal codes", &rows.into_values().collect::<String>());
 }

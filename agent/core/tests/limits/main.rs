@@ -5,7 +5,19 @@ mod cluster;
 mod raft_loop;
 mod refusals;
 
-use blixard_model::limits::{ALL, Limit};
+use blixard_model::limits::{self, Limit};
+use blixard_testkit::generated::assert_table_current;
+
+/// The sections of docs/reference/limits.md, each with its first limit.
+const SECTIONS: [(&str, Limit); 7] = [
+    ("Manifest", limits::MANIFEST_FILE),
+    ("One VM", limits::VM_NAME),
+    ("Labels", limits::LABELS),
+    ("Host configuration", limits::CONFIG_FILE),
+    ("Files", limits::SECRET_FILE),
+    ("Requests", limits::REQUEST),
+    ("Commands between hosts", limits::LOG_ENTRY),
+];
 
 /// Formats a limit as docs/reference/limits.md does.
 fn documented(Limit { max, unit, .. }: Limit) -> String {
@@ -19,9 +31,13 @@ fn documented(Limit { max, unit, .. }: Limit) -> String {
 }
 
 #[test]
-fn the_documented_limits_equal_the_constants() {
-    let rows = include_str!("../../../../docs/reference/limits.md").lines().filter(|line| line.starts_with("| "));
-    let rows: Vec<_> = rows.filter(|row| !["| item | limit |", "| --- | --- |"].contains(row)).collect();
-    let expected: Vec<_> = ALL.iter().map(|limit| format!("| {} | {} |", limit.item, documented(*limit))).collect();
-    assert_eq!(rows, expected);
+fn the_reference_of_limits_is_up_to_date() {
+    let entry = |limit: &Limit| format!("| {} | {} |\n", limit.item, documented(*limit));
+    let mut remaining = limits::ALL.to_vec();
+    for (heading, first) in SECTIONS.into_iter().rev() {
+        let start = remaining.iter().position(|limit| *limit == first).expect("the sections are in order");
+        let rows: String = remaining.split_off(start).iter().map(entry).collect();
+        assert_table_current("docs/reference/limits.md", heading, &rows);
+    }
+    assert_eq!(remaining, [], "these limits precede the first section");
 }

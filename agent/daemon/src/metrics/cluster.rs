@@ -63,7 +63,7 @@ impl ClusterMetrics {
             })
             .add(
                 "blixard_cluster_problems_by_code",
-                "Number of errors and notices in the cluster status, by code.",
+                "Number of errors and notices in the cluster status, by code. 0 for a code without problems.",
                 |code| number(problems.iter().filter(|problem| problem.code == code.as_str()).count()),
             );
     }
@@ -72,17 +72,21 @@ impl ClusterMetrics {
         scrape
             .rows(&self.status.nodes, |node| host_labels(&node.name))
             .add("blixard_host_up", "Whether the host is reachable.", |node| number(node.alive))
-            .add("blixard_host_open", "Whether VMs can be placed on the host.", |node| {
+            .add("blixard_host_open", "Whether the host is neither cordoned, drained nor being removed.", |node| {
                 number(node.availability() == Some(Availability::Active) && !node.leaving)
             })
-            .add("blixard_host_out_of_sync", "Whether the host's copy of the state has diverged or stalled.", |node| {
-                number(node.out_of_sync)
-            })
+            .add(
+                "blixard_host_out_of_sync",
+                "Whether the host's copy of the state has diverged, or is not following the leader.",
+                |node| number(node.out_of_sync),
+            )
             .add("blixard_host_cpus", "Allocatable vCPUs, after overcommit.", |node| Some(number(cpus(node)?.total)))
             .add("blixard_host_max_vcpus", "CPUs before overcommit, which is the vCPU limit of one VM.", |node| {
                 Some(number(node.worker.as_ref()?.cpus_before_overcommit()))
             })
-            .add("blixard_host_cpus_free", "Unallocated vCPUs.", |node| Some(number(cpus(node)?.free)))
+            .add("blixard_host_cpus_free", "Unallocated vCPUs, after overcommit.", |node| {
+                Some(number(cpus(node)?.free))
+            })
             .add("blixard_host_memory_bytes", "Allocatable memory.", |node| Some(number(memory_mib(node)?.total) * MIB))
             .add("blixard_host_memory_free_bytes", "Unallocated memory.", |node| {
                 Some(number(memory_mib(node)?.free) * MIB)
@@ -93,12 +97,14 @@ impl ClusterMetrics {
     fn record_host_losses(&self, scrape: &mut Scrape) {
         scrape
             .rows(&self.losses, |loss| host_labels(&loss.node))
-            .add("blixard_host_loss_stranded_vms", "VMs with no eligible host if this host is lost.", |loss| {
-                number(loss.stranded.len())
-            })
+            .add(
+                "blixard_host_loss_stranded_vms",
+                "Estimated number of VMs that would fit on no other host if this host were lost.",
+                |loss| number(loss.stranded.len()),
+            )
             .add(
                 "blixard_host_loss_waiting_vms",
-                "VMs that would wait for this host or an operator if it is lost.",
+                "Number of VMs that would wait if this host were lost, because of manual failover or no in-sync copy.",
                 |loss| number(loss.waiting.len()),
             );
 
@@ -108,7 +114,11 @@ impl ClusterMetrics {
             .rows(outages, |(host, outage)| {
                 [instance_labels(&outage.instance), host_labels(host), vec![("cause", outage.code.clone())]].concat()
             })
-            .add("blixard_vm_down_after_host_loss", "Whether the VM would stay down if this host were lost.", |_| 1.0);
+            .add(
+                "blixard_vm_down_after_host_loss",
+                "1 if the instance would stay down after the loss of this host. Otherwise absent.",
+                |_| 1.0,
+            );
     }
 
     fn record_standbys(&self, scrape: &mut Scrape) {
@@ -135,12 +145,12 @@ impl ClusterMetrics {
             .rows(migrations, |(name, migration)| [instance_labels(name), host_labels(&migration.host)].concat())
             .add(
                 "blixard_vm_migration_remaining_bytes",
-                "Memory that the current pass has yet to send.",
+                "Memory that the current pass of a live migration has yet to send.",
                 |(_, migration)| number(migration.progress.unwrap_or_default().remaining_bytes),
             )
             .add(
                 "blixard_vm_migration_throttle_ratio",
-                "How much the guest's CPUs are slowed down.",
+                "How much a live migration slows down the guest's CPUs, from 0 to 1.",
                 |(_, migration)| number(migration.progress.unwrap_or_default().throttle_percent) / 100.0,
             );
     }
@@ -154,7 +164,7 @@ impl ClusterMetrics {
             })
             .add(
                 "blixard_vm_last_migration_pause_seconds",
-                "How long the last live migration has paused the guest.",
+                "How long the last live migration has paused the guest, if it was successful.",
                 |(_, last)| Some(number(last.pause_ms?) / 1000.0),
             );
     }
@@ -169,12 +179,18 @@ impl ClusterMetrics {
 
         scrape
             .rows(instances, |vm| instance_labels(&vm.name))
-            .add("blixard_vm_down", "Whether the instance should be running but is not.", |vm| number(vm.is_down()))
-            .add("blixard_vm_restarts_total", "Restarts of the instance on its current host.", |vm| number(vm.restarts))
-            .add("blixard_vm_suspensions_total", "Suspensions of the instance after its host's lease expired.", |vm| {
+            .add("blixard_vm_down", "Whether the instance is down: 1 unless it is running, stopped or paused.", |vm| {
+                number(vm.is_down())
+            })
+            .add(
+                "blixard_vm_restarts_total",
+                "Automatic restarts of the instance. A start on another host resets the count.",
+                |vm| number(vm.restarts),
+            )
+            .add("blixard_vm_suspensions_total", "Suspensions of the instance after a lost lease, on any host.", |vm| {
                 number(vm.suspensions)
             })
-            .add("blixard_vm_fence_kills_total", "Kills of the instance after its host's lease expired.", |vm| {
+            .add("blixard_vm_fence_kills_total", "Kills of the instance after a lost lease, on any host.", |vm| {
                 number(vm.fence_kills)
             })
             .add("blixard_vm_cpus", "vCPUs allocated to the instance.", |vm| number(vm.vcpus))

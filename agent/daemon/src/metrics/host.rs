@@ -37,7 +37,7 @@ pub fn agent(scrape: &mut Scrape, host: &str, own: Option<&MemberStatus>, is_com
 fn membership(scrape: &mut Scrape, host: &str, own: Option<&MemberStatus>) {
     scrape
         .rows(own, |_| host_labels(host))
-        .add("blixard_agent_applied_index", "Index of the last Raft log entry that the server applied.", |own| {
+        .add("blixard_agent_applied_index", "Index of the last applied Raft log entry. Servers only.", |own| {
             own.raft_status.raft.map(|_| number(own.raft_status.applied))
         })
         .add(
@@ -56,17 +56,24 @@ fn latency(scrape: &mut Scrape, host: &str, own: Option<&MemberStatus>) {
     let syncs = own.filter(|own| own.raft_status.raft.is_some()).map(|own| own.latency.syncs);
     scrape
         .rows(syncs, |_| host_labels(host))
-        .add("blixard_agent_wal_syncs_total", "Synced writes to the server's Raft log.", |syncs| number(syncs.count))
-        .add("blixard_agent_wal_sync_seconds_total", "Time spent in synced writes to the Raft log.", |syncs| {
-            syncs.total.as_secs_f64()
+        .add("blixard_agent_wal_syncs_total", "Synced writes to the Raft log. Servers only.", |syncs| {
+            number(syncs.count)
         })
-        .add("blixard_agent_wal_sync_pending_seconds", "Age of the synced write in progress, or 0.", |syncs| {
-            syncs.pending(Instant::now()).as_secs_f64()
-        });
+        .add(
+            "blixard_agent_wal_sync_seconds_total",
+            "Time spent in synced writes to the Raft log. Servers only.",
+            |syncs| syncs.total.as_secs_f64(),
+        )
+        .add(
+            "blixard_agent_wal_sync_pending_seconds",
+            "Age of the synced write to the Raft log that is in progress, or 0. Servers only.",
+            |syncs| syncs.pending(Instant::now()).as_secs_f64(),
+        );
     let round_trips = own.into_iter().flat_map(|own| own.latency.round_trips.all());
     scrape.rows(round_trips, |(server, _)| [host_labels(host), vec![("server", server.to_string())]].concat()).add(
         "blixard_agent_round_trip_seconds",
-        "Duration of the host's last report to the server.",
+        "Duration of the host's last report to the server. Reports are sent every 5 seconds. Absent without a response \
+         in 2 seconds.",
         |(_, time)| time.as_secs_f64(),
     );
 }
@@ -114,7 +121,7 @@ fn machine_usage(scrape: &mut Scrape, host: &str, usage: &proto::MeasureHostRepl
 fn pressure(scrape: &mut Scrape, host: &str, usage: &proto::MeasureHostReply) {
     scrape.rows(stalls(&host_labels(host), usage.pressure), |(labels, _)| labels.clone()).add(
         "blixard_machine_pressure_seconds_total",
-        "Time in which at least one task of the machine has waited for the resource.",
+        "Time in which at least one task of the machine has waited for the resource: cpu, memory or io.",
         |(_, seconds)| *seconds,
     );
 
@@ -124,7 +131,7 @@ fn pressure(scrape: &mut Scrape, host: &str, usage: &proto::MeasureHostReply) {
         .flat_map(|vm| stalls(&[instance_labels(&vm.instance), host_labels(host)].concat(), vm.pressure));
     scrape.rows(instance_stalls, |(labels, _)| labels.clone()).add(
         "blixard_vm_pressure_seconds_total",
-        "Time in which at least one thread of the instance has waited for the resource.",
+        "Time in which at least one thread of the instance has waited for the resource: cpu, memory or io.",
         |(_, seconds)| *seconds,
     );
 }
@@ -158,7 +165,8 @@ fn stalls(labels: &[(&'static str, String)], pressure: Option<proto::Pressure>) 
 pub fn copies(scrape: &mut Scrape, host: &str, statuses: &[proto::RelayStatus]) {
     scrape.rows(statuses, |copy| [instance_labels(&copy.instance), host_labels(host)].concat()).add(
         "blixard_vm_writes_waiting",
-        "Whether the guest's writes wait, because neither its standby nor a quorum responds.",
+        "Whether the guest's writes wait, because neither its standby nor a quorum responds. Only for VMs with a \
+         standby.",
         |copy| number(copy.writes_wait),
     );
 }
@@ -168,7 +176,7 @@ pub fn suspension(scrape: &mut Scrape, host: &str, suspension: Option<&proto::Su
     let instances = suspension.into_iter().flat_map(|suspension| &suspension.instances);
     scrape.rows(instances, |instance| [instance_labels(instance), host_labels(host)].concat()).add(
         "blixard_vm_suspended",
-        "Whether the instance is suspended, because its host has no lease.",
+        "1 while the instance is suspended, because its host has no lease. Otherwise absent.",
         |_| 1.0,
     );
 }
@@ -176,7 +184,8 @@ pub fn suspension(scrape: &mut Scrape, host: &str, suspension: Option<&proto::Su
 pub fn network(scrape: &mut Scrape, host: &str, status: &exchange::NetworkStatus) {
     scrape.rows(&status.connections, |(vm, _)| [vec![("vm", vm.to_string())], host_labels(host)].concat()).add(
         "blixard_service_connections_total",
-        "Connections and UDP flows that the host has sent to the replicas of the service.",
+        "Connections and UDP flows that the host has sent to the replicas of the service. Updated every 5 to 10 \
+         seconds.",
         |(_, count)| number(**count),
     );
     let counters = status.firewalls.counters.iter().flat_map(|(vm, all)| all.iter().map(move |counter| (vm, counter)));
@@ -191,7 +200,8 @@ pub fn network(scrape: &mut Scrape, host: &str, status: &exchange::NetworkStatus
         })
         .add(
             "blixard_firewall_packets_total",
-            "Packets that a rule of the VM's firewall has allowed on the host, or that its final rule has dropped.",
+            "Packets that a rule of the VM's firewall has allowed on the host. The rule named drop counts the dropped \
+             packets.",
             |(_, counter)| number(counter.packets),
         );
 }

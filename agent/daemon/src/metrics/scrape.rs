@@ -96,4 +96,17 @@ impl Scrape {
     pub fn names(&self) -> impl Iterator<Item = String> {
         self.0.iter().map(|family| family.name.to_owned())
     }
+
+    /// Returns the rows for `docs/reference/metrics.md`, sorted by name.
+    pub fn documented(&self) -> String {
+        let mut rows = Vec::new();
+        for Family { name, help, samples } in &self.0 {
+            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+            let (labels, _) = samples.first().unwrap_or_else(|| panic!("give {name} a sample in tests/samples.rs"));
+            let labels: Vec<_> = labels.iter().map(|(label, _)| format!("`{label}`")).collect();
+            rows.push(format!("| `{name}` | {kind} | {} | {help} |\n", labels.join(", ")));
+        }
+        rows.sort_unstable();
+        rows.concat()
+    }
 }

@@ -292,7 +292,7 @@ impl NotificationMessage {
         lines
     }
 
-    /// Returns the body of a webhook; see docs/reference/notifications.md.
+    /// Returns the body of a webhook; see docs/manual/notifications.md.
     pub fn json(&self) -> Value {
         let mut body = json!({
             "id": self.id,

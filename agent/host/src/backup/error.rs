@@ -66,8 +66,8 @@ pub enum OperationError {
     #[error(transparent)]
     Link(#[from] crate::confinement::links::LinkError),
     #[error(
-        "{name} is damaged: {reason}\nhint: select an older one; if all are damaged, see \"Salvage a damaged backup\" in \
-         the manual"
+        "{name} is damaged: {reason}\nhint: select an older one; if all are damaged, see \
+         docs/manual/backups.md#salvage-a-damaged-backup"
     )]
     Damaged { name: String, reason: String },
     #[error("{name} reuses damaged data of the repository: {reason}\nhint: {REPAIR_HINT}")]

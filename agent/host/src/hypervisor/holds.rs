@@ -1,7 +1,7 @@
 //! Decides whether a guest executes: it runs when nothing holds it. No other code pauses or resumes a guest.
 //!
 //! A hold is a file in the run directory, so any process can apply the rule without the agent. It does so on an exclusive
-//! connection to the hypervisor. docs/design/holds.md has the reasons. The invariants are:
+//! connection to the hypervisor. docs/internals/replication.md has the reasons. The invariants are:
 //!
 //! 1. No release resumes a guest that another hold still holds, and the last one does.
 //! 2. A hold is recorded before its pause, and removed after its resume. So a crash leaves no guest paused without a

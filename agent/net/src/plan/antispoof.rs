@@ -1,4 +1,4 @@
-//! The rules of the table `netdev blixard`. docs/reference/networks.md lists what they drop.
+//! The rules of the table `netdev blixard`. docs/manual/lan-networks.md lists what they drop.
 //!
 //! A guest on a LAN may configure its own addresses, so its rules name what is forged. On a private network they name
 //! what may pass.

@@ -10,7 +10,7 @@ pub struct ProblemRow {
     pub hint: EffectHint,
     pub family: Option<Family>,
     pub rule: Option<MonitoringRule>,
-    /// The entry in the troubleshooting page, in Markdown.
+    /// The entry in `docs/reference/problems.md`, in Markdown.
     pub meaning: &'static str,
 }
 

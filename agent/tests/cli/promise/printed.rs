@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use http::{HeaderName, HeaderValue};
 use http_body_util::{BodyExt as _, Full};
@@ -10,7 +11,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use protox::prost::Message as _;
-use protox::prost_reflect::{DynamicMessage, Kind, MapKey, MessageDescriptor, Value as Field};
+use protox::prost_reflect::{DescriptorPool, DynamicMessage, Kind, MapKey, MessageDescriptor, Value as Field};
 use serde_json::Value;
 use tokio::net::UnixListener;
 
@@ -20,6 +21,9 @@ use super::{Interface, assert_compatible, assert_no_breaking_changes};
 
 /// The only source file that defines the names of the event kinds.
 const EVENT_KIND_SOURCE: &str = include_str!("../../../core/src/state/events/kind.rs");
+
+/// The value of every string, and the key of every map, in a response with all fields set.
+pub const SAMPLE_NAME: &str = "<name>";
 
 /// Commands that print JSON, with their arguments. `vm stop` represents those that print only a message.
 const JSON: &[(&str, &[&str])] = &[
@@ -48,7 +52,7 @@ const JSON: &[(&str, &[&str])] = &[
     ("vm volumes", &[]),
     ("volume verify", &["web-0", "--boot"]),
 ];
-/// The commands in `json.txt`: the tidy test checks that docs/reference/formats.md has a row for each of their fields.
+/// The commands in `json.txt`. The rest are in `json-others.txt`.
 const BY_FIELD: [&str; 4] = ["events", "status", "task ls", "vm show"];
 /// Commands that print JSON only if the agent's response is not empty.
 const JSON_IF_NONEMPTY: &[(&str, &[&str])] = &[("cluster authority", &[]), ("top", &[]), ("volume jobs", &[])];
@@ -59,7 +63,7 @@ async fn released_json_output_is_compatible() {
     let mut fields = Interface::new();
     let mut failed = Vec::new();
     let manifest = write(dir.path(), "manifest.json", r#"{ "version": 1, "vms": {} }"#);
-    for (socket, name) in start_mock_agents(dir.path()).iter().zip(["<name>", ""]) {
+    for (socket, name) in start_mock_agents(dir.path()).iter().zip([SAMPLE_NAME, ""]) {
         let extra = if name.is_empty() { &[] } else { JSON_IF_NONEMPTY };
         for (subcommand, arguments) in JSON.iter().chain(extra) {
             let filled = arguments.iter().map(|argument| match *argument {
@@ -119,7 +123,7 @@ async fn released_exit_statuses_keep_their_meaning() {
 }
 
 /// Starts two mock agents and returns their sockets. The first sets every response field, the second a minimum.
-fn start_mock_agents(dir: &Path) -> [String; 2] {
+pub fn start_mock_agents(dir: &Path) -> [String; 2] {
     [true, false].map(|is_full| {
         let path = dir.join(format!("{is_full}.sock"));
         tokio::spawn(serve_samples(UnixListener::bind(&path).unwrap(), is_full));
@@ -155,16 +159,22 @@ fn add(name: &str, value: &Value, interface: &mut Interface) {
 
 /// Responds to every RPC with a sample message.
 async fn serve_samples(listener: UnixListener, is_full: bool) {
+    static PROTOCOLS: LazyLock<DescriptorPool> = LazyLock::new(protocols);
+
     while let Ok((stream, _)) = listener.accept().await {
         let service = service_fn(move |request: http::Request<Incoming>| async move {
             let rpc_name = request.uri().path().trim_start_matches('/').replace('/', ".");
-            let protocols = protocols();
-            let mut methods = protocols.services().flat_map(|service| service.methods().collect::<Vec<_>>());
+            let mut methods = PROTOCOLS.services().flat_map(|service| service.methods().collect::<Vec<_>>());
             let method = methods.find(|method| method.full_name() == rpc_name).expect("api.proto defines the item");
             let mut message = sample(&method.output(), is_full);
-            // The CLI requests the result of a test copy only if its job has been running.
-            if is_full && method.name() == "StartVolumeJob" && starts_test_copy(method.input(), request).await {
-                message.set_field_by_name("state", Field::String("running".to_owned()));
+            if is_full && method.name() == "StartVolumeJob" {
+                // The CLI requests the result of a test copy only if its job has been running.
+                let state = if starts_test_copy(method.input(), request).await { "running" } else { "succeeded" };
+                message.set_field_by_name("state", Field::String(state.to_owned()));
+            }
+            // The CLI would follow one successor after another.
+            if method.name() == "StartVolumeJob" {
+                message.clear_field_by_name("successor");
             }
             let message = message.encode_to_vec();
             // A gRPC message is prefixed with a compression flag and its length.
@@ -194,7 +204,7 @@ fn sample(of: &MessageDescriptor, is_full: bool) -> DynamicMessage {
         let value = match field.kind() {
             Kind::Message(entry) if field.is_map() => {
                 let value = sample_of(entry.map_entry_value_field().kind(), is_full);
-                Field::Map(HashMap::from([(MapKey::String("<name>".to_owned()), value)]))
+                Field::Map(HashMap::from([(MapKey::String(SAMPLE_NAME.to_owned()), value)]))
             }
             kind => sample_of(kind, is_full),
         };
@@ -208,7 +218,7 @@ fn sample(of: &MessageDescriptor, is_full: bool) -> DynamicMessage {
 fn sample_of(kind: Kind, is_full: bool) -> Field {
     match kind {
         Kind::Message(inner) => Field::Message(sample(&inner, is_full)),
-        Kind::String => Field::String("<name>".to_owned()),
+        Kind::String => Field::String(SAMPLE_NAME.to_owned()),
         Kind::Bool => Field::Bool(true),
         Kind::Uint32 => Field::U32(1),
         Kind::Uint64 => Field::U64(1),

@@ -18,16 +18,16 @@ from services import FLOATING, Client, Holders, request
 
 PUBLIC, KEPT, RIG = "203.0.113.10", "192.168.1.81", "192.168.1.254"
 LOGIN = "#ws+user:password"
-GUIDES = Path(manifests.__file__).parents[2] / "docs/how-to"
+CHAPTER = Path(manifests.__file__).parents[2] / "docs/manual/services.md"
 RESPOND = 'respond "{$INSTANCE} answers"'
 
 time_limit(420)
 hosts = [alpha, beta, gamma]
 
 
-def excerpt(guide, start):
-    """Returns the Nix string that follows `start` in a guide."""
-    return re.search(f"{start} ''\n(.*?)''", (GUIDES / guide).read_text(), re.DOTALL)[1]
+def excerpt(start):
+    """Returns the Nix string that follows `start` in the chapter on services."""
+    return re.search(f"{start} ''\n(.*?)''", CHAPTER.read_text(), re.DOTALL)[1]
 
 
 class Robot(BaseHTTPRequestHandler):
@@ -139,12 +139,12 @@ with subtest("the proxy serves a LAN's address and a provider's"):
     network.attach_rig()
     network.router = lambda host, _: run("ip", "-n", host, "route", "add", "default", "via", RIG)
     threading.Thread(target=ThreadingHTTPServer((RIG, 81), Robot).serve_forever, daemon=True).start()
-    recipe = re.sub(r"PATH=.*", "PATH=/usr/bin", excerpt("use-rented-servers.md", 'writeShellScript "route"'))
+    recipe = re.sub(r"PATH=.*", "PATH=/usr/bin", excerpt('writeShellScript "route"'))
     recipe = recipe.replace("https://robot-ws.your-server.de", f"http://{RIG}:81")
     for host in hosts:
         put(host.root / "opt/route", "#!/bin/bash\n" + recipe.replace("198.51.100.1", f"192.168.1.{host.number}"), 0o555)
         put(host.root / "etc/robot-login", f'user = "{LOGIN}"\n', 0o400)
-    vms = {"proxy": CaddyVm(hosts, "proxy", 2, excerpt("publish-services.md", 'app.example.org".extraConfig =')),
+    vms = {"proxy": CaddyVm(hosts, "proxy", 2, excerpt('app.example.org".extraConfig =')),
            "app": CaddyVm(hosts, "app", 3, RESPOND), "site": CaddyVm(hosts, "site", 2, RESPOND)}
     holders = [Holders(hosts, address) for address in (FLOATING, PUBLIC, KEPT)]
 

@@ -5,7 +5,7 @@ import subprocess
 
 from install import TARGET, TESTS
 
-DOCS = (TESTS.parent / "docs/reference/api.md").read_text()
+DOCS = (TESTS.parent / "docs/manual/scripting.md").read_text()
 
 
 def python_client(ca):

@@ -34,8 +34,7 @@ mod tests {
 
     #[test]
     fn the_docs_have_the_same_table() {
-        let page =
-            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/api.md")).unwrap();
+        let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/manual/users.md")).unwrap();
         for role in UserRole::ALL.map(Some).into_iter().chain([None]) {
             let begin = format!("| {} |", role.map_or("no user", UserRole::as_str));
             let row = page.lines().find(|line| line.starts_with(&begin)).expect(&begin);

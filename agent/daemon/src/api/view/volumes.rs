@@ -103,9 +103,9 @@ pub fn kept(state: &State) -> impl Iterator<Item = Problem> {
             Subject::Instance(&id.to_string()),
             format!("{host} keeps the volumes of {id}, which no VM uses"),
             format!(
-                "declare {vm} with volumes to use them, or give them to another VM as in the guide \"Rename or clone a \
-                 VM\"; if the data is no longer needed, delete vms/{id} in the data directory of {host}, and any copy \
-                 of it in `blixard volume ls`"
+                "declare {vm} with volumes to use them, or give them to another VM as in \
+                 docs/manual/volumes.md#replace-the-data-of-a-vm; if the data is no longer needed, delete vms/{id} in \
+                 the data directory of {host}, and any copy of it in `blixard volume ls`"
             ),
         )
     })

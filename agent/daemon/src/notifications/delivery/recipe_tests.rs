@@ -8,9 +8,9 @@ use crate::notifications::message::tests::hostile;
 
 const LINK: &str = "https://blixard.example.org/#/tasks";
 
-/// Returns the options of the target `name` in the guide.
+/// Returns the options of the target `name` in the manual.
 fn recipe(name: &str) -> Value {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/how-to/notify-a-chat.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/manual/notifications.md");
     let page = std::fs::read_to_string(page).unwrap();
     let (_, rest) = page.split_once(&format!("```nix\nservices.blixard.notifications.targets.{name} = ")).unwrap();
     let (options, _) = rest.split_once(";\n```").unwrap();
