@@ -46,7 +46,7 @@ pub(super) struct Waits {
 }
 
 impl Condition {
-    fn new(state: InstanceState, since: Timestamp, reason: String) -> Self {
+    pub fn new(state: InstanceState, since: Timestamp, reason: String) -> Self {
         Self { state, since, reason, report_as: ReportAs::StateAndReason, suspended_until: None }
     }
 

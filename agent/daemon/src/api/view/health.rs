@@ -4,50 +4,50 @@
 use blixard_core::state::{Instance, Placement, State};
 use blixard_model::health::Health;
 use blixard_model::types::{Exit, HealthCheck, InstanceId};
-use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::InstanceState;
 
-/// Returns the problem of an instance. `of_state` is the problem that follows from its state.
+use super::condition::Condition;
+use super::instance_problems;
+
+/// Returns the problem of an instance, which is that of its `condition` unless there is a more specific one.
 ///
 /// A crash loop has one code, whether the guest is up or down at the moment.
-pub fn problem(state: &State, id: &InstanceId, shown: &proto::Instance, of_state: Option<Problem>) -> Option<Problem> {
-    let instance = &state.instances()[id];
+pub(super) fn problem(state: &State, id: &InstanceId, instance: &Instance, condition: &Condition) -> Option<Problem> {
+    let of_state = instance_problems::of_state(id, condition);
     let Some(placement) = &instance.placement else { return of_state };
-    let name = &shown.name;
     let exits = placement.consecutive_exits;
     let cause = instance.last_exit().map_or_default(|exit| format!(" (last exit: {exit})"));
-    let problem = |code, message, hint| Some(Problem::new(code, Subject::Instance(name), message, hint));
-    match shown.state() {
-        Some(InstanceState::Running) if placement.is_in_crash_loop() => problem(
+    let problem = |code, message, hint| Some(Problem::new(code, Subject::Instance(&id.to_string()), message, hint));
+    match condition.state {
+        InstanceState::Running if placement.is_in_crash_loop() => problem(
             ProblemCode::InstanceCrashLoop,
-            format!("{name} is in a crash loop: it is running now, but has exited {exits} times in a row{cause}"),
-            format!("see `blixard logs {name}`; the problem clears after ten minutes without an exit"),
+            format!("{id} is in a crash loop: it is running now, but has exited {exits} times in a row{cause}"),
+            format!("see `blixard logs {id}`; the problem clears after ten minutes without an exit"),
         ),
-        Some(InstanceState::Running) if state.crashed_in_update(id).is_some() => problem(
+        InstanceState::Running if state.crashed_in_update(id).is_some() => problem(
             ProblemCode::InstanceCrashLoop,
-            format!("{name} has crashed during its update, and is running again{cause}"),
-            format!("see `blixard logs {name}`; to undo the update, run `blixard vm rollback {}`", id.vm),
+            format!("{id} has crashed during its update, and is running again{cause}"),
+            format!("see `blixard logs {id}`; to undo the update, run `blixard vm rollback {}`", id.vm),
         ),
-        Some(InstanceState::Starting | InstanceState::Unready) if placement.is_in_crash_loop() => {
+        InstanceState::Starting | InstanceState::Unready if placement.is_in_crash_loop() => {
             of_state.and_then(|known| problem(ProblemCode::InstanceCrashLoop, known.message, known.hint))
         }
         // systemd reports a runner that exits at once only as a failed start.
-        Some(InstanceState::Failed) if placement.health() == Health::Exited(Exit::NotStarted) => {
+        InstanceState::Failed if placement.health() == Health::Exited(Exit::NotStarted) => {
             of_state.map(|known| Problem { message: known.message + &cause, ..known })
         }
-        Some(InstanceState::Paused) if placement.unit.live.is_some() && placement.health() == Health::Paused => {
-            problem(
-                ProblemCode::LivenessPaused,
-                format!("{name} is paused, so its liveness check does not restart it"),
-                format!("run `blixard vm resume {name}`"),
-            )
-        }
-        Some(InstanceState::Running) if let Some(why) = placement.ignored_check_failure() => problem(
+        InstanceState::Paused if placement.unit.live.is_some() && placement.health() == Health::Paused => problem(
+            ProblemCode::LivenessPaused,
+            format!("{id} is paused, so its liveness check does not restart it"),
+            format!("run `blixard vm resume {id}`"),
+        ),
+        InstanceState::Running if let Some(why) = placement.ignored_check_failure() => problem(
             ProblemCode::CheckIgnored,
-            format!("{name} counts as running, but does not pass its readiness check: {why}"),
+            format!("{id} counts as running, but does not pass its readiness check: {why}"),
             format!(
-                "see `blixard logs {name}`; until the guest passes the check, a broken update counts as a success. Fix \
+                "see `blixard logs {id}`; until the guest passes the check, a broken update counts as a success. Fix \
                  the cause, list the unit in blixard.ignoredUnits, or set the VM's option ready"
             ),
         ),
@@ -121,9 +121,9 @@ mod tests {
             place(Generation(2)),
             Command::Report { node: NODE, vms: vec![report], tasks: Vec::new() },
         ]);
-        let shown =
-            proto::Instance { name: id.to_string(), state: InstanceState::Running.to_string(), ..<_>::default() };
-        problem(&fixture::initial_state(commands), &id, &shown, None)
+        let state = fixture::initial_state(commands);
+        let running = Condition::new(InstanceState::Running, Timestamp(0), String::new());
+        problem(&state, &id, &state.instances()[&id], &running)
     }
 
     #[test]

@@ -4,36 +4,36 @@ use blixard_core::schedule::{Capacity, PlacementChange, UnfitReason};
 use blixard_core::state::{CachedState, Instance, State};
 use blixard_model::health::Health;
 use blixard_model::types::{InstanceId, Need};
-use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::api::Problem;
 use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::InstanceState;
 use blixard_sys::ErrorText;
 
-use super::condition::ReportAs;
+use super::condition::{Condition, ReportAs};
 use super::pending_reason;
 
 /// Returns a problem if an instance should be running but is not. A hint in its reason replaces the general hint.
-pub(super) fn of_state(instance: &proto::Instance, report_as: ReportAs) -> Option<Problem> {
-    let proto::Instance { name, state, reason, .. } = instance;
-    let (code, command) = match instance.state() {
-        Some(InstanceState::Running | InstanceState::Paused | InstanceState::Stopped) => return None,
-        Some(InstanceState::Pending) => (ProblemCode::InstancePending, "explain"),
-        Some(InstanceState::Unknown) => (ProblemCode::InstanceUnknown, "explain"),
-        Some(InstanceState::Failed) => (ProblemCode::InstanceFailed, "logs"),
-        Some(InstanceState::Unready) => (ProblemCode::InstanceUnready, "logs"),
-        Some(InstanceState::Starting | InstanceState::Suspended | InstanceState::Stopping) | None => {
+pub(super) fn of_state(id: &InstanceId, condition: &Condition) -> Option<Problem> {
+    let Condition { state, reason, report_as, .. } = condition;
+    let (code, command) = match state {
+        InstanceState::Running | InstanceState::Paused | InstanceState::Stopped => return None,
+        InstanceState::Pending => (ProblemCode::InstancePending, "explain"),
+        InstanceState::Unknown => (ProblemCode::InstanceUnknown, "explain"),
+        InstanceState::Failed => (ProblemCode::InstanceFailed, "logs"),
+        InstanceState::Unready => (ProblemCode::InstanceUnready, "logs"),
+        InstanceState::Starting | InstanceState::Suspended | InstanceState::Stopping => {
             (ProblemCode::InstanceDown, "logs")
         }
     };
-    let ErrorText { message: cause, hint } = match report_as {
+    let ErrorText { message: cause, hint } = match *report_as {
         ReportAs::Nothing => return None,
         ReportAs::State => ErrorText { message: String::new(), hint: None },
         ReportAs::StateAndReason => ErrorText::parse(reason),
         ReportAs::Hinted(hint) => ErrorText { message: reason.clone(), hint: Some(hint.to_owned()) },
     };
-    let message = if cause.is_empty() { format!("{name} is {state}") } else { format!("{name} is {state}: {cause}") };
-    let hint = hint.unwrap_or_else(|| format!("see `blixard {command} {name}`"));
-    Some(Problem::new(code, Subject::Instance(name), message, hint))
+    let message = if cause.is_empty() { format!("{id} is {state}") } else { format!("{id} is {state}: {cause}") };
+    let hint = hint.unwrap_or_else(|| format!("see `blixard {command} {id}`"));
+    Some(Problem::new(code, Subject::Instance(&id.to_string()), message, hint))
 }
 
 /// Returns a problem if an instance still runs its previous declaration, because the new one cannot be placed.

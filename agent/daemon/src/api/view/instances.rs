@@ -7,13 +7,13 @@ use std::ops::Bound;
 use blixard_core::schedule::{Capacity, DrainWaits, UnfitReason};
 use blixard_core::state::{CachedState, Instance, Owner, Placement, ReservedAddresses, StartBlocker, State};
 use blixard_model::health::Health;
-use blixard_model::manifest::VmSpec;
-use blixard_model::types::{Exit, InstanceId, NodeId, VmName};
+use blixard_model::manifest::{DiskLimits, VmSpec};
+use blixard_model::types::{Exit, InstanceId, NodeId, Resources, StorePath, VmName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::state::InstanceState;
 
 use super::condition::{self, Condition, ReportAs, Waits};
-use super::instance_problems::{self, network_problem, outdated_problem, share_problem, storage_problem};
+use super::instance_problems::{network_problem, outdated_problem, share_problem, storage_problem};
 use super::observations::Observations;
 use super::rules::{self, Spares};
 use super::standbys::Copies;
@@ -107,7 +107,7 @@ impl<'a> InstanceViewer<'a> {
             drain: drain_reason,
         };
         let condition = condition::of(state, seen, id, inner, waits);
-        let report_as = condition.report_as;
+        let condition_problem = self.condition_problem(id, inner, &condition);
         let instance = proto::Instance {
             about_to_be_placed: Some(is_imminent),
             migration,
@@ -120,7 +120,7 @@ impl<'a> InstanceViewer<'a> {
         problems.extend(copies.and_then(|copies| copies.problem()));
         problems.extend(migrations::problem(state, id, seen.now));
         problems.extend(instance.outdated_hypervisor.map(|outdated| migrations::outdated_notice(id, outdated)));
-        problems.extend(self.condition_problem(id, inner, &instance, report_as));
+        problems.extend(condition_problem);
         problems.extend(drain_problem.flatten());
         problems.extend(outdated_problem(state, capacity, id, inner));
         problems.extend(rules::problem(state, id));
@@ -143,19 +143,13 @@ impl<'a> InstanceViewer<'a> {
         let kept = kept_spec(state, id);
         let spec = kept.as_ref().or(vm.map(|vm| &vm.spec));
 
-        // A placed instance shows what it runs with, and any other shows what its VM declares.
-        let (request, runner, disk_limits) = match (placement, spec) {
-            (Some(placement), _) => (placement.request, Some(&placement.unit.runner), state.disk_limits(placement)),
-            (None, Some(spec)) => (state.request(spec), spec.runners.get(usize::from(id.replica)), spec.disk_limits),
-            (None, None) => Default::default(),
-        };
+        let (request, runner, disk_limits) = configuration(state, id, placement, spec);
         let next_runner = state.uncompared_runner(id);
         let is_between_hosts = condition.state == InstanceState::Pending && placement.is_none();
         let previous_node = if is_between_hosts { inner.transit().from } else { None };
 
         let guest = self.seen.guest(state, id);
         let addresses: Vec<_> = addresses::of(inner).map(|ip| ip.to_string()).collect();
-        let guest_addresses = guest.iter().flat_map(|guest| &guest.addresses);
 
         proto::Instance {
             name: id.to_string(),
@@ -179,7 +173,7 @@ impl<'a> InstanceViewer<'a> {
             can_roll_back: vm.is_some_and(|vm| state.check_rollback(&id.vm, vm).is_ok()),
             is_paused_by_user: condition.state == InstanceState::Paused && is_users_pause(placement, guest),
             outdated_hypervisor: migrations::outdated_hypervisor(state, id),
-            guest_addresses: guest_addresses.filter(|address| !addresses.contains(address)).cloned().collect(),
+            guest_addresses: own_addresses(guest, &addresses),
             addresses,
             networks: addresses::networks(state, id, inner),
             has_display: guest.is_some_and(|guest| guest.has_display),
@@ -240,22 +234,39 @@ impl<'a> InstanceViewer<'a> {
         Some(maintenance::drain(self.state, id, node, self.drains.of(id)?))
     }
 
-    /// Returns the problem that follows from the state in which an instance is `shown`.
-    fn condition_problem(
-        &self,
-        id: &InstanceId,
-        inner: &Instance,
-        shown: &proto::Instance,
-        report_as: ReportAs,
-    ) -> Option<Problem> {
+    /// Returns the problem that follows from the condition of an instance.
+    fn condition_problem(&self, id: &InstanceId, inner: &Instance, condition: &Condition) -> Option<Problem> {
         let Self { state, seen, .. } = *self;
-        let placement = inner.placement.as_deref();
-        let is_leaving = placement.is_some_and(|placed| condition::is_leaving_for_update(state, id, placed, seen.now));
-        if report_as == ReportAs::Nothing || (is_leaving && seen.unrecorded(state, id).is_none()) {
+        if condition.report_as == ReportAs::Nothing {
             return None;
         }
-        health::problem(state, id, shown, instance_problems::of_state(shown, report_as))
+        let problem = health::problem(state, id, inner, condition)?;
+
+        // A guest that still serves while it leaves its service for an update is no problem.
+        let placement = inner.placement.as_deref();
+        let is_leaving = placement.is_some_and(|placed| condition::is_leaving_for_update(state, id, placed, seen.now));
+        if is_leaving && seen.unrecorded(state, id).is_none() { None } else { Some(problem) }
     }
+}
+
+/// Returns what an instance runs with if it is placed, and otherwise what `spec` declares.
+fn configuration<'a>(
+    state: &State,
+    id: &InstanceId,
+    placement: Option<&'a Placement>,
+    spec: Option<&'a VmSpec>,
+) -> (Resources, Option<&'a StorePath>, DiskLimits) {
+    match (placement, spec) {
+        (Some(placement), _) => (placement.request, Some(&placement.unit.runner), state.disk_limits(placement)),
+        (None, Some(spec)) => (state.request(spec), spec.runners.get(usize::from(id.replica)), spec.disk_limits),
+        (None, None) => Default::default(),
+    }
+}
+
+/// Returns the addresses that a guest reports, except those that the cluster has `assigned` to it.
+fn own_addresses(guest: Option<&proto::GuestReport>, assigned: &[String]) -> Vec<String> {
+    let reported = guest.iter().flat_map(|guest| &guest.addresses);
+    reported.filter(|address| !assigned.contains(address)).cloned().collect()
 }
 
 const fn owner_label(owner: Owner) -> &'static str {
