@@ -84,9 +84,10 @@ with subtest("the pages follow an update that crashes"):
     apply(alpha, declared | {"vms": {"shop": shop | {"runners": [runner], "minHealthySeconds": 600}}})
     wait_for("the new release", lambda: row(status(alpha)["vms"], "instance", INSTANCE),
              lambda vm: vm["runner"] == runner and vm["state"] == "running")
-    primary.succeed(f"kill -KILL {primary.get_unit_property(unit(primary, INSTANCE), 'MainPID')}")
+    # SIGKILL would not count as a crash, because the fence sends that too.
+    primary.succeed(f"kill -ABRT {primary.get_unit_property(unit(primary, INSTANCE), 'MainPID')}")
     expect(region(instance, "History")).to_contain_text(re.compile(f"{INSTANCE} (exited|restarted)"))
-    wait_for_state(alpha, INSTANCE, "running")
+    expect(instance.get_by_role("main")).to_contain_text(f"{INSTANCE} has crashed during its update")
     expect(instance.locator("#verdict")).to_contain_text("problem")
     compare(instance, host)
 
@@ -100,8 +101,7 @@ with subtest("the pages follow a failover, and say which answers they lack"):
     compare(instance, host)
     moving = window(f"vms/{INSTANCE}")
     moving.get_by_role("button", name="Move").click()
-    lost_target = moving.get_by_role("dialog").locator(f"option[value={primary.name}]")
-    expect(lost_target).to_contain_text("unreachable")
+    expect(moving.get_by_role("dialog")).to_contain_text("No other host is eligible")
 
 with subtest("without a quorum, the pages predict no failover"):
     standby.succeed("systemctl stop blixard")
@@ -119,7 +119,7 @@ with subtest("no error outlasts the outage"):
     for page in [instance, during_outage, host]:
         expect(page.get_by_role("main")).not_to_contain_text(re.compile("Cannot|No answer|cluster recover"))
     compare(instance, during_outage, host)
-    expect(lost_target).not_to_contain_text("unreachable")
+    expect(moving.get_by_role("dialog").locator("option:checked")).to_contain_text(primary.name)
     during_outage.close()
     moving.close()
 
