@@ -98,7 +98,8 @@ pub struct ApiService {
     /// Unset until the agent has connected to systemd.
     instances: Arc<OnceLock<Arc<dyn Instances>>>,
     notifier: Arc<OnceLock<Arc<Notifier>>>,
-    boot: Arc<OnceLock<Hash>>,
+    /// See [`Self::unregistered_boot`].
+    boot: watch::Sender<Option<Hash>>,
     ports: watch::Sender<PortStatus>,
     suspension: watch::Sender<Option<proto::Suspension>>,
     forced_stops: ForcedStops,
@@ -122,7 +123,7 @@ impl ApiService {
             secrets: secrets.map(Arc::new),
             instances: Arc::default(),
             notifier: Arc::default(),
-            boot: Arc::default(),
+            boot: watch::Sender::default(),
             starting: Arc::default(),
             ports: watch::Sender::default(),
             suspension: watch::Sender::default(),
@@ -139,11 +140,16 @@ impl ApiService {
 
     /// Records the id of the host's current boot.
     pub(crate) fn set_boot(&self, boot: Hash) {
-        self.boot.get_or_init(|| boot);
+        self.boot.send_replace(Some(boot));
     }
 
-    pub(crate) fn boot(&self) -> Option<Hash> {
-        self.boot.get().copied()
+    /// Returns the host's current boot until the cluster has recorded it.
+    ///
+    /// It is forgotten then, because a clone of this host may later register a boot that has ended none of its guests.
+    pub(crate) fn unregistered_boot(&self, handle: &Handle) -> Option<Hash> {
+        let registered = handle.read(|state, _| state.nodes().get(&handle.node())?.boot).ok()?;
+        self.boot.send_if_modified(|boot| boot.take_if(|boot| registered == Some(*boot)).is_some());
+        *self.boot.borrow()
     }
 
     /// Returns a client for the agent's own requests, which need no role.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, now};
 use blixard_host::systemd::HostUnits;
-use blixard_model::types::{Hash, NodeId, NodeName};
+use blixard_model::types::{NodeId, NodeName};
 use blixard_proto::api::{self as proto, Problem};
 use blixard_proto::rpc::Rpc;
 use futures_util::future::select_all;
@@ -124,7 +124,7 @@ impl Reporter {
         let mut report = self.volumes.borrow_and_update().clone();
         report.suspension.clone_from(&self.suspension.borrow_and_update());
         report.provider_routes.clone_from(&self.routes.borrow_and_update());
-        report.boot = unregistered_boot(handle, api).map_or_default(|boot| boot.to_string());
+        report.boot = api.unregistered_boot(handle).map_or_default(|boot| boot.to_string());
         report.listed_servers = config.servers().iter().map(|server| server.name.to_string()).collect();
 
         report.problems.extend(self.problems.iter_mut().flat_map(|problems| problems.borrow_and_update().clone()));
@@ -166,12 +166,6 @@ impl Reporter {
         let round_trips = responses.into_iter().map(|response| (response.server, response.round_trip));
         self.handle.latency().send_modify(|latency| latency.round_trips.update(round_trips, Instant::now()));
     }
-}
-
-/// Returns this host's boot until the cluster has recorded it. A report from before a reboot thus contradicts nothing.
-fn unregistered_boot(handle: &Handle, api: &ApiService) -> Option<Hash> {
-    let registered = handle.read(|state, _| state.nodes().get(&handle.node())?.boot).ok()?;
-    api.boot().filter(|boot| registered != Some(*boot))
 }
 
 /// Drops the problems beyond the limit from the most frequent codes, so that one flood hides no other kind.

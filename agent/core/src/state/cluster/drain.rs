@@ -109,6 +109,7 @@ impl State {
         if !is_first {
             self.record_node_event(node, NodeEvent::Booted);
             self.record_boot_in_shutdown(node, at);
+            self.forget_kept_guests(node);
         }
         if is_uncordoned {
             self.record_node_event(node, NodeEvent::Availability(Availability::Active));

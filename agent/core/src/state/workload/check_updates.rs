@@ -7,7 +7,7 @@
 //! Below feature level 12, a change that restarts no instance reaches all replicas at once.
 
 use blixard_model::manifest::VmSpec;
-use blixard_model::types::{Level, VmName};
+use blixard_model::types::{Level, NodeId, VmName};
 
 use crate::state::State;
 
@@ -16,6 +16,22 @@ const CHECK_ROLLOUTS_SINCE: Level = Level(12);
 impl State {
     pub(super) fn rolls_out_checks(&self) -> bool {
         self.level() >= Some(CHECK_ROLLOUTS_SINCE)
+    }
+
+    /// Records that the guests which awaited a new check on a rebooted `node` are gone. Their successors have to boot,
+    /// so they get no connections yet, and more time than a changed check.
+    pub(in crate::state) fn forget_kept_guests(&mut self, node: NodeId) {
+        if !self.rolls_out_checks() {
+            return;
+        }
+        for id in self.placed_on(node).cloned().collect::<Vec<_>>() {
+            let placement = self.instances.get_mut(&id).and_then(|instance| instance.placement.as_mut());
+            if let Some(placement) = placement.filter(|placement| placement.continues_a_guest()) {
+                placement.keeps_running = false;
+                placement.was_unready = false;
+                self.dirty.instances.insert(id);
+            }
+        }
     }
 
     /// Returns whether `spec` must reach the running instances of a VM one after another.

@@ -44,7 +44,7 @@ impl ApiService {
             upgrade,
             outdated_level,
             unreporting,
-            own_boot: self.boot.get().map(|boot| (handle.node(), *boot)),
+            own_boot: self.unregistered_boot(handle).map(|boot| (handle.node(), boot)),
             certificate_expires: handle.certificate().map(|certificate| certificate.expires),
             port_faults: self.ports.borrow().faults.values().cloned().collect(),
             reports,

@@ -34,7 +34,7 @@ pub struct Observations {
     /// The hosts that report nothing and take no lease, because the cluster's level is too old for their agents.
     pub unreporting: BTreeSet<NodeId>,
 
-    /// This host and its current boot.
+    /// This host and its current boot, until it has registered that.
     pub own_boot: Option<(NodeId, Hash)>,
     pub certificate_expires: Option<Timestamp>,
     pub port_faults: Vec<String>,

@@ -6,7 +6,7 @@ use blixard_model::unit::{Observed, ObservedVm, UnitChange, UnitPhase, Unready};
 use super::*;
 use crate::reconcile::{KnownAttempts, reconcile, starting};
 use crate::state::RolloutPhase;
-use crate::state::tests::{Fixture, id, vm};
+use crate::state::tests::{Fixture, NEXT_BOOT, id, vm};
 
 const REPLICAS: [&str; 2] = ["web-0", "web-1"];
 
@@ -70,6 +70,16 @@ fn a_check_that_never_passes_is_rolled_back_soon_although_the_vm_has_volumes() {
     fixture.report("web-0", InstancePhase::Running);
     fixture.settle();
     assert_eq!((phase(&fixture), fixture.placement("web-1")), (Some(RolloutPhase::RolledBack), untouched));
+}
+
+#[test]
+fn a_guest_that_awaits_a_new_check_does_not_outlive_the_reboot_of_its_host() {
+    let mut fixture = running(&checked(80));
+    declare(&mut fixture, &checked(81));
+    assert_eq!(fixture.state.health(&id("web-0")), Some(Health::Reconfiguring));
+
+    fixture.start_agent(fixture.placement("web-0").unwrap().node.0, NEXT_BOOT);
+    assert_eq!(fixture.state.health(&id("web-0")), Some(Health::Starting));
 }
 
 #[test]
