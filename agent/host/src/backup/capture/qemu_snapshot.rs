@@ -34,7 +34,8 @@ pub(crate) const BREAKS_SNAPSHOTS_SINCE: (u64, u64) = (10, 1);
 const NBD_SOCKET: &str = "backup.sock";
 /// The id of the first fd set passed to QEMU.
 const FIRST_FDSET: usize = 7420;
-const JOB_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_JOB_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_JOB_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
@@ -335,12 +336,12 @@ fn version(monitor: &mut Monitor) -> Result<(u64, u64), MonitorError> {
     Ok((version["major"].as_u64().unwrap_or_default(), version["minor"].as_u64().unwrap_or_default()))
 }
 
-/// Sleeps until the next poll of a job.
+/// Sleeps until the next poll of a job. Most end within milliseconds, so the interval grows with the time so far.
 fn wait_for_job(began: Instant) -> Result<(), QemuSnapshotError> {
     if began.elapsed() > JOB_TIMEOUT {
         return Err(QemuSnapshotError::Timeout);
     }
-    thread::sleep(JOB_POLL_INTERVAL);
+    thread::sleep((began.elapsed() / 4).clamp(MIN_JOB_POLL_INTERVAL, MAX_JOB_POLL_INTERVAL));
     Ok(())
 }
 
