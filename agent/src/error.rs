@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use blixard_cluster::pki::user::UserError;
 use blixard_daemon::agent::recovery::RecoveryError;
 use blixard_daemon::config::ConfigError;
+use blixard_host::backup::targets::directory::extract::ExtractError;
 use blixard_host::fence::{self, FenceError};
 use blixard_host::import::adopt::AdoptError;
 use blixard_host::import::{ImportError, ImportSourceError};
@@ -100,6 +101,8 @@ pub enum CliError {
     Adopt(AdoptError),
     #[error(transparent)]
     Import(ImportError),
+    #[error(transparent)]
+    Extract(ExtractError),
     #[error("cannot use the image {path}")]
     Image { path: PathBuf, source: ImportSourceError },
     #[error("cannot listen at {path}\nhint: choose a short path that does not exist with --listen")]

@@ -135,11 +135,13 @@ in
       '';
     };
     incremental = mkOption {
-      type = types.bool;
-      default = false;
+      type = types.nullOr types.bool;
+      default = null;
+      example = false;
       description = ''
-        Whether a backup to {option}`directory` stores only what has changed, and shares the rest by hard links. Each
-        image is then a directory of pieces.
+        Whether a backup to {option}`directory` stores only what has changed, compressed, and shares the rest by hard
+        links. Each image is then a directory of pieces; with false, it is a plain file. With null, backups are
+        incremental unless the cluster may still have hosts of release 0.5.0.
       '';
     };
     mountPoint = mkOption {
@@ -194,8 +196,7 @@ in
 
   config = mkIf (cfg.enable && (hasDirectory || hasRestic)) {
     services.blixard.settings.backups = lib.filterAttrs (_: value: value != null) {
-      inherit (backups) directory keep;
-      incremental = if backups.incremental then true else null;
+      inherit (backups) directory incremental keep;
       mount_point = backups.mountPoint;
       next_within_hours = backups.nextWithinHours;
     };

@@ -11,6 +11,7 @@ use blixard_cluster::pki::Secrets;
 use blixard_cluster::server::{Handle, ProposeError, RaftStatus};
 use blixard_cluster::transport::{ApiRequest, ApiResponse, NOT_HERE, ReplayRequest, unmark_for_host};
 use blixard_core::state::State;
+use blixard_host::backup::targets::directory::chunks::ChunkReader;
 use blixard_model::command::{Command, CommandResponse, Reply};
 use blixard_model::limits::{self, Limit};
 use blixard_model::refusal::RefusalReason;
@@ -103,6 +104,7 @@ pub struct ApiService {
     ports: watch::Sender<PortStatus>,
     suspension: watch::Sender<Option<proto::Suspension>>,
     forced_stops: ForcedStops,
+    snapshot_chunks: Arc<ChunkReader>,
     /// Held from the check of an exit until its restart, which the log cannot make conditional.
     starting: Arc<tokio::sync::Mutex<()>>,
     host_reports: watch::Sender<ReceivedReports>,
@@ -125,6 +127,7 @@ impl ApiService {
             notifier: Arc::default(),
             boot: watch::Sender::default(),
             starting: Arc::default(),
+            snapshot_chunks: Arc::default(),
             ports: watch::Sender::default(),
             suspension: watch::Sender::default(),
             forced_stops: ForcedStops::default(),

@@ -3,6 +3,7 @@
 pub mod adopt;
 mod backup;
 mod copy_as;
+mod extract;
 pub mod import;
 mod jobs;
 pub mod meter;
@@ -95,6 +96,14 @@ Examples:
   blixard volume verify db --standby
   blixard volume verify db --boot")]
     Verify(backup::VerifyArgs),
+    /// Copy one image out of a backup or snapshot into a plain file
+    ///
+    /// The command needs no cluster, and reads a directory, not a restic repository. From a damaged backup, it extracts
+    /// all that is left, lists the byte ranges whose data is wrong, and exits with status 1.
+    #[command(after_long_help = "\
+Examples:
+  blixard volume extract /mnt/backup/db-0/2026-12-21T02-00-05Z/data.img /var/tmp/data.img")]
+    Extract(extract::ExtractArgs),
     /// Delete the data that no backup in the restic repository uses
     ///
     /// The job waits until no backup is running, and backups then wait for it. If several hosts have the same repository on
@@ -161,8 +170,9 @@ Examples:
     /// Take a snapshot of the volumes of a running or stopped VM
     ///
     /// A snapshot stays on the disk that held the volumes, even if the VM moves, so it is not a backup. It is a clone
-    /// on a file system with reflinks, and a sparse copy elsewhere. The guest is paused while its volumes are cloned,
-    /// and also during a copy unless it uses QEMU with raw images. Volumes on shared storage have no snapshots.
+    /// on a file system with reflinks. Elsewhere, it is a compressed copy of what has changed since the last snapshot.
+    /// The guest is paused while its volumes are cloned, and also during a copy unless it uses QEMU with raw images.
+    /// Volumes on shared storage have no snapshots.
     #[command(after_long_help = "\
 Examples:
   blixard volume snapshot db
@@ -216,7 +226,7 @@ impl VolumeCommand {
     /// Returns whether the command reads or writes a path on this machine.
     pub fn is_local_only(&self) -> bool {
         match self {
-            Self::Import(_) => true,
+            Self::Import(_) | Self::Extract(_) => true,
             Self::Backup(args) => args.directory.is_some(),
             Self::Backups(args) => args.directory.is_some(),
             Self::Verify(args) => args.directory.is_some(),
@@ -245,6 +255,7 @@ pub async fn run(command: VolumeCommand) -> CliResult {
         VolumeCommand::Backup(args) => backup::back_up(&args).await,
         VolumeCommand::Backups(args) => backup::list_backups(&args).await,
         VolumeCommand::Verify(args) => backup::verify(&args).await,
+        VolumeCommand::Extract(args) => extract::extract(args).await,
         VolumeCommand::Prune(args) => backup::prune(&args).await,
         VolumeCommand::AcceptCopy(args) => standby::accept_copy(&args).await,
         VolumeCommand::RestoreCopy(args) => set_aside::restore(&args).await,

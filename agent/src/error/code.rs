@@ -128,6 +128,7 @@ impl CliError {
             Self::Backup(ClusterBackupError::Exists { .. }) => ErrorCode::AlreadyExists,
             Self::Backup(_) => ErrorCode::BackupFailed,
             Self::Adopt(_) | Self::Import(_) | Self::Image { .. } => ErrorCode::ImportFailed,
+            Self::Extract(_) => ErrorCode::RestoreFailed,
             Self::Recovery(_) => ErrorCode::RecoveryFailed,
             Self::Fence(_) | Self::EndFence(_) => ErrorCode::FenceFailed,
             Self::User(_) => ErrorCode::IdentityFailed,

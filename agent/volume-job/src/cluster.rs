@@ -8,7 +8,7 @@ use blixard_daemon::volume_jobs::JobId;
 use blixard_host::backup::error::OperationError;
 use blixard_host::import::ImportError;
 use blixard_host::volumes::progress::VolumeProgress;
-use blixard_model::types::{ClusterId, InstanceId, NodeName};
+use blixard_model::types::{ClusterId, InstanceId, Level, NodeName};
 use blixard_proto::api::{self as proto, Freshness};
 use blixard_proto::client::{ApiConnection, Client, Interceptor, connect_local, new_client};
 use blixard_proto::problem::Subject;
@@ -42,6 +42,7 @@ pub struct BlockingClient {
 /// What the local agent knows without a quorum.
 pub struct Overview {
     pub id: ClusterId,
+    pub level: Level,
     pub hosts: Vec<proto::Node>,
     instances: Vec<proto::Instance>,
     problems: Vec<proto::Problem>,
@@ -111,8 +112,10 @@ impl BlockingClient {
     pub fn overview(&self) -> Result<Overview, JobError> {
         let request = proto::StatusRequest { freshness: Freshness::Stale.into() };
         let status = self.call_until_answered(&async |api| api.status(request).await)?;
-        let id = status.cluster.and_then(|cluster| cluster.id.parse().ok()).ok_or(JobError::NoCluster)?;
-        Ok(Overview { id, hosts: status.nodes, instances: status.instances, problems: status.problem_details })
+        let cluster = status.cluster.unwrap_or_default();
+        let id = cluster.id.parse().map_err(|_| JobError::NoCluster)?;
+        let level = Level(cluster.feature_level);
+        Ok(Overview { id, level, hosts: status.nodes, instances: status.instances, problems: status.problem_details })
     }
 
     /// Returns the instance, unless it is not declared.

@@ -22,6 +22,7 @@ use blixard_host::account::{AccountError, AccountIds, KVM_GROUP};
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl, RunState};
 use blixard_host::backup::operation::Operation;
+use blixard_host::backup::targets::PieceEncoding;
 use blixard_host::hypervisor::holds::backup::BackupHold;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::lock::VolumeLock;
@@ -97,7 +98,7 @@ impl VolumeJobRun {
         self.announcing_damage(|| self.perform())
     }
 
-    /// Returns an operation that uses no backup target.
+    /// Returns an operation that uses no backup target, and stores nothing that depends on the feature level.
     fn operation(&self) -> Operation<'_> {
         Operation {
             volumes: &self.volumes,
@@ -110,6 +111,7 @@ impl VolumeJobRun {
             target: None,
             is_target_damaged: false,
             excluded: self.config.backups.excluded(&self.source.vm),
+            encoding: PieceEncoding::Raw,
         }
     }
 

@@ -18,8 +18,8 @@ use super::absolute_if_any;
 pub struct Backups {
     #[serde(deserialize_with = "absolute_if_any")]
     pub directory: Option<PathBuf>,
-    /// Whether backups in `directory` share their unchanged data.
-    pub incremental: bool,
+    /// Whether backups in `directory` share their unchanged data. By default they do, once the cluster can compress them.
+    pub incremental: Option<bool>,
     /// A path at which a file system must be mounted before anything is written to a target below it.
     #[serde(deserialize_with = "absolute_if_any")]
     pub mount_point: Option<PathBuf>,
@@ -35,7 +35,7 @@ impl Default for Backups {
         let (keep, next_within_hours) = const { (NonZeroUsize::new(7).unwrap(), NonZeroU32::new(48).unwrap()) };
         Self {
             directory: None,
-            incremental: false,
+            incremental: None,
             mount_point: None,
             restic: None,
             keep,

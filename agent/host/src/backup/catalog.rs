@@ -16,6 +16,8 @@ const MAX_LISTED: usize = 20;
 /// An extra image in the stored metadata of an incremental backup. Releases that know only full copies quote it as an
 /// invalid name, and so neither restore nor remove the backup.
 const INCREMENTAL_GUARD: &str = "./an incremental backup: keep it, and upgrade Blixard to read it";
+/// The same for a compressed backup, and the releases that know only raw pieces.
+const COMPRESSED_GUARD: &str = "./a compressed backup: keep it, and upgrade Blixard to read it";
 
 /// The description of a backup or snapshot. Releases up to feature level 6 wrote only the first three fields.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -63,10 +65,13 @@ pub struct Incremental {
     pub bitmap: String,
     /// What was read from the volumes.
     pub read_bytes: u64,
-    /// The size of the new pieces.
+    /// The size of the new files.
     pub stored_bytes: u64,
     /// Whether the shared pieces were read back too.
     pub verified: bool,
+    /// Whether pieces may be compressed, or consist of a base and a patch.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub compressed: bool,
 }
 
 impl BackupMetadata {
@@ -83,6 +88,15 @@ impl BackupMetadata {
         !self.lacking.is_empty()
     }
 
+    pub fn is_compressed(&self) -> bool {
+        self.incremental.as_ref().is_some_and(|incremental| incremental.compressed)
+    }
+
+    /// Returns the image name that keeps earlier releases from using a backup which they cannot read.
+    fn guard(&self) -> Option<&'static str> {
+        Some(if self.incremental.as_ref()?.compressed { COMPRESSED_GUARD } else { INCREMENTAL_GUARD })
+    }
+
     /// Lists the volumes that a partial backup lacks, each with the reason.
     pub fn describe_lacking(&self) -> String {
         let each =
@@ -97,8 +111,8 @@ impl BackupMetadata {
     /// Returns the contents of `backup.json`.
     pub fn to_json(&self) -> Vec<u8> {
         let mut stored = self.clone();
-        if self.incremental.is_some() {
-            stored.images.insert(INCREMENTAL_GUARD.to_owned(), 0);
+        if let Some(guard) = self.guard() {
+            stored.images.insert(guard.to_owned(), 0);
         }
         serde_json::to_vec_pretty(&stored).expect("metadata has only string keys")
     }
@@ -109,8 +123,8 @@ impl BackupMetadata {
     /// Returns what is wrong with it.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         let mut metadata: Self = serde_json::from_slice(bytes).map_err(|_| "its metadata is unreadable".to_owned())?;
-        if metadata.incremental.is_some() {
-            metadata.images.remove(INCREMENTAL_GUARD);
+        if let Some(guard) = metadata.guard() {
+            metadata.images.remove(guard);
         }
         let is_invalid = |image: &&String| image.is_empty() || image.starts_with('.') || image.contains(['/', '\0']);
         match metadata.images.keys().find(is_invalid) {

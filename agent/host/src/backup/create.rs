@@ -11,6 +11,7 @@ use super::elsewhere::latest_elsewhere;
 use super::error::OperationError;
 use super::operation::{Made, Operation};
 use super::targets::{BackupStore, Reuse};
+use super::verify::BackupVerdict;
 use crate::volumes::mounts::MountCheck;
 use crate::volumes::note::Note;
 
@@ -67,7 +68,7 @@ impl Operation<'_> {
         };
         let base =
             catalog.backups().rfind(|old| old.metadata.incremental.is_some() && old.metadata.cluster == self.cluster);
-        let warning = store.build_on(base, self.reuse_in(catalog));
+        let warning = store.build_on(base, self.reuse_in(catalog), self.encoding);
         let mut made = self.copy_to(store, &name, CapturePurpose::Backup, describe)?;
         made.warnings.extend(warning);
 
@@ -88,7 +89,7 @@ impl Operation<'_> {
         Ok(made)
     }
 
-    /// Records the damage that a new backup has found in its `base`, makes sure that it has inherited none, and repairs
+    /// Records the damage that a new backup has found, makes sure that it has inherited none, and repairs
     /// the earlier backups.
     fn check_shared_data(
         &self,
@@ -97,11 +98,10 @@ impl Operation<'_> {
         base: Option<Backup<'_>>,
         made: &mut Made,
     ) -> Result<(), OperationError> {
-        let incomplete =
-            base.and_then(|base| Some((catalog.get(base.name)?.clone(), Some(store.evident_damage(base)?))));
-        let has_found_damage = incomplete.is_some() || base.is_some_and(|base| store.shares_damage(base));
+        let incomplete = self.newly_incomplete(store, catalog, base);
+        let has_found_damage = !incomplete.is_empty() || base.is_some_and(|base| store.shares_damage(base));
         if has_found_damage {
-            self.record(store, catalog, incomplete.as_slice())?;
+            self.record(store, catalog, &incomplete)?;
         }
 
         // restic reuses damaged data. So may an incremental backup, if the damage was found while it ran.
@@ -120,6 +120,27 @@ impl Operation<'_> {
             made.warnings.push(format!("earlier backups in {} {state}", catalog.location));
         }
         Ok(())
+    }
+
+    /// Returns the backups with missing pieces: the `base`, and any other that is not known to be damaged.
+    fn newly_incomplete(
+        &self,
+        store: &dyn BackupStore,
+        catalog: &Catalog,
+        base: Option<Backup<'_>>,
+    ) -> Vec<BackupVerdict> {
+        let known = self.history().damaged.remove(&catalog.location).unwrap_or_default();
+        let mut verdicts = Vec::new();
+        for entry in catalog.entries().iter().filter(|entry| !self.is_foreign(entry)) {
+            if let Ok(backup) = entry.readable()
+                && backup.metadata.incremental.is_some()
+                && (Some(backup) == base || !known.contains(backup.name))
+                && let Some(damage) = store.evident_damage(backup)
+            {
+                verdicts.push((entry.clone(), Some(damage)));
+            }
+        }
+        verdicts
     }
 
     /// Records a new backup in the note. `catalog` is from before it.

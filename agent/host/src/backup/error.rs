@@ -34,12 +34,12 @@ pub enum OperationError {
     #[error("{0} is being restored, or read by a test copy\nhint: the next backup removes it")]
     BeingRestored(String),
     #[error(
-        "{} has no room for the rest of the backup\nhint: free some space there, and run the command again",
+        "{} has no room for the rest of the data\nhint: free some space there, and run the command again",
         .0.display()
     )]
     TargetFull(PathBuf),
     #[error(
-        "{} has run out of inodes; an incremental backup needs one for each 2 MiB that it stores\nhint: delete files \
+        "{} has run out of inodes; an incremental backup needs one for each 2 MiB in which it stores a change\nhint: delete files \
          there, or use a file system with more inodes; `df -i` shows them",
         .0.display()
     )]

@@ -11,7 +11,7 @@ use super::catalog::{BackupMetadata, CatalogEntry};
 use super::error::OperationError;
 use super::guest::{GuestControl, RunState};
 use super::left_out::{self, LeftOut};
-use super::targets::BackupStore;
+use super::targets::{BackupStore, PieceEncoding, TargetDisk};
 use crate::confinement::links::LinkError;
 use crate::volumes::VolumeDir;
 use crate::volumes::backup_history::{BackupHistory, TargetKind};
@@ -37,6 +37,7 @@ pub struct Operation<'a> {
     pub is_target_damaged: bool,
     /// The images that backups leave out. Snapshots have them.
     pub excluded: &'a [String],
+    pub encoding: PieceEncoding,
 }
 
 /// A new backup or snapshot, and the limits of that success.
@@ -122,7 +123,10 @@ impl Operation<'_> {
         }
 
         let files = open_images(self.volumes, self.instance, &images, self.guest)?;
-        store.ensure_space(&files.values().collect::<Vec<_>>())?;
+        let is_beside_volumes = purpose == CapturePurpose::Snapshot
+            || store.local_path().is_some_and(|path| self.volumes.shares_file_system(self.instance, path));
+        let disk = if is_beside_volumes { TargetDisk::OfVolumes } else { TargetDisk::Other };
+        store.ensure_space(&files.values().collect::<Vec<_>>(), disk)?;
         let allocated = files.values().filter_map(|file| Some(FileDisk::whole(file).ok()?.allocated_bytes())).sum();
 
         self.progress.check()?;

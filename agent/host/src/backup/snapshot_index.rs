@@ -59,7 +59,11 @@ impl HostListing {
             name: entry.name.clone(),
             sequence: entry.sequence,
             metadata: entry.metadata.clone().map(|known| serde_json::to_string(&known).expect("its keys are strings")),
-            damage: entry.readable().ok().and_then(|snapshot| store.evident_damage(snapshot)),
+            // Listing the pieces of 100 large snapshots would take a minute. A rollback checks those of its own.
+            damage: match entry.readable() {
+                Ok(snapshot) if snapshot.metadata.incremental.is_none() => store.evident_damage(snapshot),
+                _ => None,
+            },
         };
         let own = store.catalog(&VolumeProgress::default())?.entries().iter().map(describe).collect();
         let note = volumes.read_note(&instance.to_string()).or_else(|| note_of_copy(volumes, instance));

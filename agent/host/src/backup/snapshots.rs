@@ -7,8 +7,8 @@ use super::catalog::{Backup, BackupMetadata, Catalog};
 use super::error::OperationError;
 use super::operation::{Made, Operation};
 use super::snapshot_index::Listings;
-use super::targets::BackupStore as _;
 use super::targets::directory::{DirectoryStore, is_snapshot_name};
+use super::targets::{BackupStore as _, Reuse};
 
 /// Maximum number of snapshots of an instance. One before an update is taken even beyond it.
 pub const MAX_SNAPSHOTS: usize = 100;
@@ -35,8 +35,48 @@ impl Operation<'_> {
             Some(name) => name.to_owned(),
             None => catalog.free_name(self.now, ""),
         };
-        let describe = |metadata: &mut BackupMetadata| metadata.sequence = catalog.last_sequence() + 1;
-        self.copy_to(&mut store, &name, CapturePurpose::Snapshot, describe).inspect(|_| self.index_own_snapshots())
+        let mut made = self.add_snapshot(&mut store, &catalog, &name, |_| {})?;
+        self.index_own_snapshots();
+
+        if let Ok(source) = made.entry.readable() {
+            let damaged = self.repair_snapshots(&store, &catalog, source);
+            made.warnings.extend(damaged.iter().map(|name| format!("snapshot {name} is damaged")));
+        }
+        Ok(made)
+    }
+
+    /// Adds a snapshot to the `catalog` of an open store.
+    fn add_snapshot(
+        &self,
+        store: &mut DirectoryStore,
+        catalog: &Catalog,
+        name: &str,
+        describe: impl FnOnce(&mut BackupMetadata),
+    ) -> Result<Made, OperationError> {
+        let warning = store.build_on(base_in(catalog), Reuse::IfUnchanged, self.encoding);
+        let mut made = self.copy_to(store, name, CapturePurpose::Snapshot, |metadata| {
+            metadata.sequence = catalog.last_sequence() + 1;
+            describe(metadata);
+        })?;
+        made.warnings.extend(warning);
+        Ok(made)
+    }
+
+    /// Repairs the snapshots in which the new one, `source`, has found damage. Returns those that remain damaged.
+    fn repair_snapshots<'c>(&self, store: &DirectoryStore, catalog: &'c Catalog, source: Backup<'_>) -> Vec<&'c str> {
+        // The others are checked only if the base is damaged, because that lists all their pieces.
+        let is_damaged = |old: &Backup<'_>| store.shares_damage(*old) || store.evident_damage(*old).is_some();
+        if !base_in(catalog).as_ref().is_some_and(is_damaged) {
+            return Vec::new();
+        }
+
+        let mut remaining = Vec::new();
+        for old in catalog.backups().filter(is_damaged) {
+            if store.repair(old, source, self.progress).is_err() || is_damaged(&old) {
+                remaining.push(old.name);
+            }
+        }
+        remaining
     }
 
     /// Takes the snapshot that precedes an update. Of the earlier ones, keeps only the one that a rollback to
@@ -45,15 +85,25 @@ impl Operation<'_> {
     /// # Errors
     /// No snapshot was taken, or an old one cannot be removed.
     pub fn snapshot_before_update(&self, rollback_runner: Option<&StorePath>) -> Result<Made, OperationError> {
-        // Free the space first, because the VM cannot start without the new snapshot.
         let mut store = self.snapshots();
-        let catalog = self.prune_update_snapshots(&mut store, rollback_runner, None)?;
+        let before = store.open_for_writing(self.progress)?;
+        let name = before.free_name(self.now, BEFORE_UPDATE_PREFIX);
+        let mut attempt = |spared: Option<&str>| {
+            self.prune_update_snapshots(&mut store, rollback_runner, spared)?;
+            let remaining = store.catalog(self.progress)?;
+            self.add_snapshot(&mut store, &remaining, &name, |metadata| {
+                metadata.sequence = before.last_sequence() + 1;
+                metadata.before_update = true;
+            })
+        };
 
-        let name = catalog.free_name(self.now, BEFORE_UPDATE_PREFIX);
-        let made = self.copy_to(&mut store, &name, CapturePurpose::Snapshot, |metadata| {
-            metadata.sequence = catalog.last_sequence() + 1;
-            metadata.before_update = true;
-        })?;
+        // The space is freed first, because the VM cannot start without the new snapshot. The base usually saves more
+        // space than it takes, so it goes only if the snapshot fails beside it.
+        let spared = base_in(&before).filter(|base| base.metadata.before_update).map(|base| base.name);
+        let made = match attempt(spared) {
+            Err(_) if spared.is_some() && self.progress.check().is_ok() => attempt(None)?,
+            made => made?,
+        };
 
         // The index must list the new snapshot even if an old one cannot be removed.
         let pruned = self.prune_update_snapshots(&mut store, rollback_runner, Some(&name));
@@ -62,25 +112,24 @@ impl Operation<'_> {
         Ok(made)
     }
 
-    /// Removes the snapshots from before updates, except the one just `made` and the one for `rollback_runner`. Removes
-    /// none if that runner is unknown. Returns the catalog from before the removal.
+    /// Removes the snapshots from before updates, except the `spared` one and the one for `rollback_runner`. Removes
+    /// none if that runner is unknown.
     fn prune_update_snapshots(
         &self,
         store: &mut DirectoryStore,
         rollback_runner: Option<&StorePath>,
-        made: Option<&str>,
-    ) -> Result<Catalog, OperationError> {
-        let catalog = store.open_for_writing(self.progress)?;
-        let Some(runner) = rollback_runner else { return Ok(catalog) };
+        spared: Option<&str>,
+    ) -> Result<(), OperationError> {
+        let Some(runner) = rollback_runner else { return Ok(()) };
+        let catalog = store.catalog(self.progress)?;
 
-        let needed = [made, snapshot_for(&catalog, runner).map(|snapshot| snapshot.name)];
+        let needed = [spared, snapshot_for(&catalog, runner).map(|snapshot| snapshot.name)];
         let surplus: Vec<_> = catalog
             .backups()
             .filter(|snapshot| snapshot.metadata.before_update && !needed.contains(&Some(snapshot.name)))
             .filter_map(|snapshot| catalog.get(snapshot.name))
             .collect();
-        store.remove(&surplus, self.progress)?;
-        Ok(catalog)
+        store.remove(&surplus, self.progress)
     }
 
     /// # Errors
@@ -94,6 +143,11 @@ impl Operation<'_> {
     fn index_own_snapshots(&self) {
         self.volumes.index_snapshots(self.instance, self.node, &Listings::new());
     }
+}
+
+/// Returns the snapshot with which a new one can share pieces.
+fn base_in(catalog: &Catalog) -> Option<Backup<'_>> {
+    catalog.backups().rfind(|old| old.metadata.incremental.is_some())
 }
 
 /// Returns the snapshot with the data as `runner` left it before an update.

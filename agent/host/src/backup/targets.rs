@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 
+use blixard_model::types::Level;
+
 use super::capture::Capture;
 use super::capture::bitmaps::TrackingBitmaps;
 use super::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry};
@@ -14,6 +16,32 @@ use super::error::OperationError;
 use crate::volumes::checksum::Checksum;
 use crate::volumes::copy::ReadableDisk;
 use crate::volumes::progress::VolumeProgress;
+
+/// From this level, every agent of the cluster can read compressed pieces, in backups and in snapshots.
+const COMPRESSION_SINCE: Level = Level(12);
+
+/// How new pieces are stored. Either kind is always readable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PieceEncoding {
+    /// Each changed piece is stored as it is, and snapshots have no pieces.
+    Raw,
+    Compressed,
+}
+
+impl PieceEncoding {
+    /// Returns the best encoding that all agents of a cluster at `level` can read.
+    pub fn at(level: Level) -> Self {
+        if level >= COMPRESSION_SINCE { Self::Compressed } else { Self::Raw }
+    }
+}
+
+/// The disk that a store is on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TargetDisk {
+    /// Filling it would pause the guests.
+    OfVolumes,
+    Other,
+}
 
 /// When a new backup may share the data of an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,7 +74,7 @@ pub trait BackupStore {
     fn open_for_writing(&mut self, progress: &VolumeProgress) -> Result<Catalog, OperationError>;
 
     /// Makes the next backup share data with `base`, if the store is incremental. Returns a warning if it cannot.
-    fn build_on(&mut self, _base: Option<Backup<'_>>, _: Reuse) -> Option<String> {
+    fn build_on(&mut self, _base: Option<Backup<'_>>, _: Reuse, _: PieceEncoding) -> Option<String> {
         None
     }
 
@@ -55,8 +83,8 @@ pub trait BackupStore {
         None
     }
 
-    /// Checks that there is room for a copy of `images`.
-    fn ensure_space(&self, images: &[&File]) -> Result<(), OperationError>;
+    /// Checks that there is room for a copy of `images`, or limits a copy whose size is unknown.
+    fn ensure_space(&mut self, images: &[&File], disk: TargetDisk) -> Result<(), OperationError>;
 
     /// Stores the captured volumes under `name`, and returns the completed metadata. The backup is listed only after
     /// [`Capture::finish`] has succeeded.

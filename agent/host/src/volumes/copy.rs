@@ -112,6 +112,10 @@ impl ReadableDisk for ImageFile {
     fn read(&mut self, at: u64, chunk: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(chunk, at)
     }
+
+    fn next_data(&mut self, at: u64) -> u64 {
+        FileDisk { file: &self.file, from: 0, bytes: self.bytes }.next_data(at)
+    }
 }
 
 /// Copies a disk into an empty file and syncs it. Returns the checksum of what was read.

@@ -11,7 +11,7 @@ use blixard_host::backup::verify::BackupSelection;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_model::types::StorePath;
 
-use crate::host::{DAY_MS, Host, new_host, text_of};
+use crate::host::{DAY_MS, Host, new_host, stored_text_of, text_of};
 
 #[test]
 fn a_reinstalled_host_neither_removes_nor_hides_the_earlier_backups() {
@@ -225,7 +225,7 @@ fn repeated_failed_updates_keep_the_snapshot_of_the_last_good_runner() {
         host.operation().snapshot_before_update(Some(&runner(last_good))).unwrap();
         let catalog = host.operation().snapshots().catalog(&host.progress).unwrap();
         let name = snapshot_for(&catalog, &runner(last_good)).unwrap().name;
-        (text_of(&host.volumes.path(".snapshots/db-0").join(name).join("data.img")), catalog.entries().len())
+        (stored_text_of(&host.volumes.path(".snapshots/db-0").join(name).join("data.img")), catalog.entries().len())
     };
     host.write("data.img", "mine");
     host.operation().snapshot(Some("mine")).unwrap();

@@ -15,7 +15,7 @@ use blixard_host::import::{DiskSelection, ImportError, ImportRequest, PreparedIm
 use blixard_host::volumes::backup_history::BackupSchedule;
 use blixard_model::types::Timestamp;
 
-use crate::host::{DAY_MS, Host, new_host, text_of, volumes};
+use crate::host::{DAY_MS, Host, new_host, stored_text_of, volumes};
 
 const ROOT: &str = "BLIXARD_TEST_ROOT";
 /// The system calls that can change a file. A name with a question mark does not exist on every architecture.
@@ -99,7 +99,7 @@ fn both(text: &str) -> BTreeMap<String, String> {
 fn stored(host: &Host, store: &dyn BackupStore) -> Vec<String> {
     let text = |name: String| {
         let [data, logs] =
-            ["data.img", "logs.img"].map(|image| text_of(&Path::new(&store.location_of(&name)).join(image)));
+            ["data.img", "logs.img"].map(|image| stored_text_of(&Path::new(&store.location_of(&name)).join(image)));
         assert_eq!(data, logs, "{name}");
         data
     };

@@ -14,8 +14,9 @@ use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl, RunState};
 use blixard_host::backup::operation::{Made, Operation};
 use blixard_host::backup::restore::RestoreRole;
-use blixard_host::backup::targets::BackupStore;
 use blixard_host::backup::targets::directory::DirectoryStore;
+use blixard_host::backup::targets::directory::extract::extract;
+use blixard_host::backup::targets::{BackupStore, PieceEncoding};
 use blixard_host::backup::verify::BackupSelection;
 use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
@@ -41,6 +42,7 @@ pub struct Host {
     pub configured: Cell<Option<TargetKind>>,
     pub is_target_damaged: Cell<bool>,
     pub excluded: Vec<String>,
+    pub encoding: PieceEncoding,
     pub progress: VolumeProgress,
     pub now: Cell<u64>,
     /// Exchanged with `state` while a backup holds the guest.
@@ -92,6 +94,7 @@ impl Host {
             configured: Cell::new(None),
             is_target_damaged: Cell::new(false),
             excluded: Vec::new(),
+            encoding: PieceEncoding::Compressed,
             progress: VolumeProgress::default(),
             now: Cell::new(20_000 * DAY_MS),
             other_state: RefCell::new(RunState::Paused),
@@ -123,6 +126,7 @@ impl Host {
             target: self.configured.get(),
             is_target_damaged: self.is_target_damaged.get(),
             excluded: &self.excluded,
+            encoding: self.encoding,
         }
     }
 
@@ -244,6 +248,14 @@ pub fn text_of(path: &Path) -> String {
     let second = &bytes[usize::try_from(SECOND_COPY).unwrap()..][..32];
     assert_eq!(first, second, "{} is torn", path.display());
     String::from_utf8_lossy(first).trim().to_owned()
+}
+
+/// Returns the text of an image in a backup or snapshot, which must be intact.
+pub fn stored_text_of(image: &Path) -> String {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("image");
+    assert!(extract(image, &file, &VolumeProgress::default()).unwrap().is_intact(), "{}", image.display());
+    text_of(&file)
 }
 
 pub fn new_host() -> (tempfile::TempDir, Host) {

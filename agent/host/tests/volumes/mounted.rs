@@ -1,6 +1,7 @@
 //! Operations on file systems that fill up, disappear, or have reflinks.
 
 use std::fs::{self, File};
+use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -23,7 +24,7 @@ use crate::skip::report_skipped;
 const MIB: usize = 1 << 20;
 
 /// A mounted file system, which is unmounted on drop.
-struct Mount(PathBuf);
+pub struct Mount(PathBuf);
 
 fn run(command: &mut Command) {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
@@ -31,7 +32,7 @@ fn run(command: &mut Command) {
 }
 
 impl Mount {
-    fn tmpfs(path: &Path, mib: usize) -> Self {
+    pub fn tmpfs(path: &Path, mib: usize) -> Self {
         fs::create_dir_all(path).unwrap();
         run(Command::new("mount").args(["-t", "tmpfs", "-o", &format!("size={mib}m"), "test"]).arg(path));
         Self(path.to_owned())
@@ -68,7 +69,7 @@ impl Mount {
         Ok(Self(path.to_owned()))
     }
 
-    fn free_mib(&self) -> u64 {
+    pub fn free_mib(&self) -> u64 {
         let stat = rustix::fs::statvfs(&self.0).unwrap();
         (stat.f_bavail * stat.f_frsize) >> 20
     }
@@ -104,6 +105,21 @@ fn as_root_an_operation_without_room_is_refused_before_it_fills_the_disk() {
         assert!(matches!(error, OperationError::Space(SpaceError::Insufficient { .. })), "{error}");
     }
     assert_eq!((disk.free_mib(), host.leftovers()), (free, vec![]));
+}
+
+#[test]
+fn as_root_a_snapshot_that_may_not_fit_leaves_half_of_the_free_space_to_the_guests() {
+    let (_dir, host) = new_host();
+    let disk = Mount::tmpfs(host.volumes.root(), 140);
+    host.write("data.img", "data");
+    host.operation().snapshot(None).unwrap();
+    host.fill("data.img", 0..40, 1);
+    let mut zeros = File::options().append(true).open(host.path("data.img")).unwrap();
+    zeros.write_all(&vec![0; 32 * MIB]).unwrap();
+
+    assert!((60..80).contains(&disk.free_mib()), "the data would fit, but a full copy would not");
+    assert!(matches!(host.operation().snapshot(None), Err(OperationError::TargetFull(_))));
+    assert!(host.leftovers().is_empty());
 }
 
 #[test]

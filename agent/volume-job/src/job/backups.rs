@@ -9,10 +9,10 @@ use blixard_host::backup::catalog::{Catalog, CatalogEntry};
 use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::{OperationError, REPAIR_HINT};
 use blixard_host::backup::operation::{Made, Operation};
-use blixard_host::backup::targets::BackupStore;
 use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_host::backup::targets::restic::Repository;
 use blixard_host::backup::targets::restic::client::ResticClient;
+use blixard_host::backup::targets::{BackupStore, PieceEncoding};
 use blixard_host::backup::verify::{BackupSelection, BackupVerdict};
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::mounts::MountCheck;
@@ -40,9 +40,11 @@ impl VolumeJobRun {
         let backups = &self.config.backups;
         let kind = TargetKind::from_name(&self.spec.target);
         let overview = self.cluster.overview()?;
+        let encoding = PieceEncoding::at(overview.level);
+        let is_incremental = backups.incremental.unwrap_or(encoding == PieceEncoding::Compressed);
         let store: Box<dyn BackupStore> = match (&self.local.directory, kind, &backups.directory, &backups.restic) {
             // The host remembers damage by the target's path, so each target must have only one.
-            (_, Some(TargetKind::Directory), Some(path), _) if backups.incremental => {
+            (_, Some(TargetKind::Directory), Some(path), _) if is_incremental => {
                 Box::new(DirectoryStore::incremental(path, &self.source))
             }
             (_, Some(TargetKind::Directory), Some(path), _) => Box::new(DirectoryStore::backups(path, &self.source)),
@@ -64,7 +66,8 @@ impl VolumeJobRun {
             // Instances share no pieces, so the damage of another one must not make this one read its whole volumes.
             overview.reports_damage_of(&self.source, &location)
         };
-        let operation = Operation { cluster: Some(overview.id), target: kind, is_target_damaged, ..self.operation() };
+        let operation =
+            Operation { cluster: Some(overview.id), target: kind, is_target_damaged, encoding, ..self.operation() };
         Ok(OpenTarget { store, operation })
     }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use blixard_host::backup::error::OperationError;
-use blixard_host::backup::operation::Made;
+use blixard_host::backup::operation::{Made, Operation};
 use blixard_host::backup::snapshot_index::{HostListing, Listings, Located, merge};
 use blixard_host::backup::snapshots::MAX_SNAPSHOTS;
-use blixard_host::backup::targets::BackupStore as _;
+use blixard_host::backup::targets::{BackupStore as _, PieceEncoding};
 use blixard_model::types::{NodeName, StorePath};
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
@@ -106,7 +106,9 @@ impl VolumeJobRun {
     }
 
     pub(super) fn snapshot(&self) -> Result<JobOutcome, JobError> {
-        let operation = self.operation();
+        // Every release reads a snapshot without pieces, so an agent that does not respond is no reason to fail.
+        let encoding = self.cluster.overview().map_or(PieceEncoding::Raw, |overview| PieceEncoding::at(overview.level));
+        let operation = Operation { encoding, ..self.operation() };
         let Made { entry, warnings } = if self.local.before_update {
             // The snapshot must depend neither on a quorum nor on other hosts.
             operation.snapshot_before_update(self.rollback_runner().ok().flatten().as_ref())?

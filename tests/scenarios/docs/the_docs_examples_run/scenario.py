@@ -280,6 +280,12 @@ def _(block):
     run(block.replace("--target restic", "--target directory").replace(" --standby", ""))
 
 
+@prepares("volume extract")
+def _(block):
+    alpha.succeed("rm -f /var/tmp/data.img")
+    run(block.replace("2026-12-21T02-00-05Z", alpha.succeed("ls /mnt/backup/db-0").split()[-1]))
+
+
 @prepares("volume restore")
 def _(block):
     for line in block.replace("--on beta", "--on alpha").lines():

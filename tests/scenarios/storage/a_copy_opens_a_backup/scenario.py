@@ -81,6 +81,6 @@ with subtest("a backup from before a rename opens under the new name, and is not
     assert code == 3 and 'the unused "data.img"' in output and '"new.img" is not in' in output, (code, output)
 
 with subtest("damage that a copy finds in a backup is reported"):
-    primary.succeed("truncate --size 1M $(ls /srv/backup/shop-0/*/data.img | tail -n 1)")
+    primary.succeed("rm $(ls /srv/backup/shop-0/*/data.img/* | tail -n 1)")
     assert "damaged" in other.fail("blixard vm try shop --backup true 2>&1")
     wait_for_problem(other, "backup-damaged")

@@ -19,10 +19,11 @@ def backups():
     return alpha.succeed("ls /srv/backup/disks-0").split()
 
 
-def numbers(directory):
+def numbers(directory, copy="blixard volume extract"):
     """Returns the first disk's number. The guest writes each number to that disk, and then to the second."""
     read = "e2fsck -p -E journal_only /run/copy >&2; e2fsck -fn /run/copy >&2 && debugfs -R 'cat number' /run/copy"
-    first, second = (int(alpha.succeed(f"cp {directory}/disk{disk}.img /run/copy; {read}")) for disk in (0, 1))
+    first, second = (int(alpha.succeed(f"rm -f /run/copy; {copy} {directory}/disk{disk}.img /run/copy >&2; {read}"))
+                     for disk in (0, 1))
     assert second <= first <= second + 1, (directory, first, second)
     return first
 
@@ -58,11 +59,15 @@ with subtest("a running VM's volumes are backed up at a single point in time, on
         host.succeed(command)
         backed_up = numbers(f"/srv/backup/disks-0/{backups()[-2]}")
         assert before <= backed_up, (before, backed_up)
+        # Retention would otherwise also keep the first backup, as the last that was read in full.
+        host.succeed("blixard volume verify disks --latest")
         wait_for("the guest to count on", lambda: asked("number"), lambda number: number > backed_up + 1)
     assert len(backups()) == 3 and backups()[-1] == "mine", backups()
 
 with subtest("what a killed backup leaves in QEMU is removed"):
-    alpha.fail("prlimit --core=0 --fsize=100000 blixard volume backup disks --to /srv/backup")
+    # Only a plain image exceeds this limit.
+    alpha.succeed("mkdir /srv/plain")
+    alpha.fail("prlimit --core=0 --fsize=100000 blixard volume backup disks --to /srv/plain")
     wait_for("the cleanup", lambda: beta.succeed("blixard volume jobs"), lambda said: "the job was killed" in said)
     assert block_jobs() == []
 
@@ -87,7 +92,7 @@ with subtest("a restored VM continues from its backup"):
     said = beta.succeed("blixard volume restore disks --restart", timeout=MAX_WAIT)
     assert f"the previous volumes are in {HOME}.given-up-1" in said, said
     began = wait_for("the guest to begin", lambda: asked("began"), lambda number: number >= 0)
-    assert began == backed_up < numbers(f"{HOME}.given-up-1"), (began, backed_up)
+    assert began == backed_up < numbers(f"{HOME}.given-up-1", copy="cp"), (began, backed_up)
 
 with subtest("a backup warns that its target is nearly full"):
     alpha.succeed("mount -t tmpfs -o size=200m tmpfs /srv/backup", "fallocate -l 181M /srv/backup/filler")

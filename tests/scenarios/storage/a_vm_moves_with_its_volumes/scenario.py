@@ -141,8 +141,8 @@ with subtest("a snapshot on an unreachable host is named as such"):
     wait_for("beta's snapshots", snapshots, lambda seen: (distant, "beta", False) in seen)
 
 with subtest("a rollback to another host's damaged snapshot changes nothing"):
-    image = beta.succeed(f"find {VMS}/.snapshots -path '*/{distant}/*' -name '*.img'").split()[0]
-    beta.succeed(f"echo damage | dd of={image} bs=1k seek=1 conv=notrunc")
+    file = beta.succeed(f"find {VMS}/.snapshots/shop-0/{distant}/*.img -type f").split()[0]
+    beta.succeed(f"echo damage | dd of={file} bs=1k seek=1 conv=notrunc")
     assert "damaged" in alpha.fail(f"blixard volume rollback shop {distant} --restart --yes 2>&1", timeout=MAX_WAIT)
     assert sql(alpha, "shop-0", "SELECT * FROM orders") == "apples\npears"
     alpha.succeed(f"blixard volume delete-snapshot shop {distant}", timeout=MAX_WAIT)

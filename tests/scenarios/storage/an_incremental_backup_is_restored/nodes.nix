@@ -1,9 +1,6 @@
 { cluster }:
 cluster {
-  hosts.alpha.services.blixard.backups = {
-    directory = "/srv/backup";
-    incremental = true;
-  };
+  hosts.alpha.services.blixard.backups.directory = "/srv/backup";
   vms.shop = {
     diskMiB = 32;
     memoryMiB = 128;

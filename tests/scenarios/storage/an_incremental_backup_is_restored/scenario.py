@@ -28,9 +28,8 @@ with subtest("the next backup links the unchanged pieces without reading them, a
     directory = f"/srv/backup/shop-0/{second}"
     assert alpha.succeed(f"find {directory} -type f -links 2")
     assert not json.loads(alpha.succeed(f"cat {directory}/backup.json"))["incremental"]["verified"]
-    assemble = 'for piece in *; do dd if="$piece" of=/run/data.img bs=2M seek="$(expr "${piece%-*}" + 0)" conv=notrunc; done'
-    alpha.succeed(f"truncate --reference {IMAGE} /run/data.img", f"cd {directory}/data.img; {assemble}")
-    alpha.succeed(f"cmp /run/data.img {IMAGE}")
+    assert alpha.succeed(f"find {directory} -name '*.patch.zst'")
+    alpha.succeed(f"blixard volume extract {directory}/data.img /run/data.img", f"cmp /run/data.img {IMAGE}")
     alpha.succeed("blixard ssh shop 'mount -o remount,rw /data'", timeout=MAX_WAIT)
 
 with subtest("each backup restores its own rows"):
@@ -38,3 +37,9 @@ with subtest("each backup restores its own rows"):
     for backup, rows in {second: ["first", "second"], first: ["first"]}.items():
         alpha.succeed(f"blixard volume restore shop --at {backup} --restart", timeout=MAX_WAIT)
         assert sql(alpha, "shop-0", ROWS).split() == rows
+
+with subtest("an image is extracted from a damaged backup, without a cluster"):
+    alpha.succeed("systemctl stop blixard.service", f"rm {directory}/data.img/00000001-*")
+    code, said = alpha.execute(f"blixard volume extract --json {directory}/data.img /run/damaged.img")
+    assert (code, json.loads(said)["damaged"]) == (1, [{"start": 2 << 20, "end": 4 << 20}]), (code, said)
+    alpha.succeed("cmp --bytes 2M /run/{data,damaged}.img", "cmp --ignore-initial 4M /run/{data,damaged}.img")

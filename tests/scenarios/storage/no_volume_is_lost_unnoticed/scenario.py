@@ -48,7 +48,7 @@ with subtest("the nightly backup reads an image that root has linked"):
     alpha.succeed("blixard vm stop db --wait", "mkdir -p /srv/backup /srv/big", f"mv {HOME}/data.img /srv/big/",
                   f"ln -s /srv/big/data.img {HOME}/data.img", "systemctl start blixard-backup", timeout=MAX_WAIT)
     (complete,) = backups()
-    alpha.succeed(f"grep formatted /srv/backup/db-0/{complete}/data.img")
+    alpha.succeed(f"blixard volume extract /srv/backup/db-0/{complete}/data.img /run/data", "grep formatted /run/data")
 
 with subtest("without that image, a backup fails, saves the other, and removes none"):
     alpha.succeed("rm /srv/big/data.img")
@@ -58,7 +58,7 @@ with subtest("without that image, a backup fails, saves the other, and removes n
     assert "data.img" in wait_for_problem(alpha, "backup-failed")["message"]
     first, _, partial = backups()
     assert first == complete
-    alpha.succeed(f"grep formatted /srv/backup/db-0/{partial}/system.img")
+    alpha.succeed(f"blixard volume extract /srv/backup/db-0/{partial}/system.img /run/system", "grep formatted /run/system")
     assert f'{partial} lacks "data.img"' in alpha.succeed("blixard volume backups db 2>&1")
 
 with subtest("the loss of all images is reported too, and fails the nightly backup"):

@@ -222,7 +222,7 @@ with subtest("a backup and an operator each hold a guest, and the backup's hold 
     wait_for_state(alpha, far, "running")
 
 with subtest("scheduled verification finds a damaged backup"):
-    beta.succeed(f"printf X | dd of=$(echo /srv/backup/{far}/2*/data.img) conv=notrunc status=none")
+    beta.succeed(f"printf X | dd of=$(ls /srv/backup/{far}/2*/data.img/* | head -n 1) conv=notrunc status=none")
     beta.fail("systemctl start blixard-backup-verify")
     wait_for("the problem", problems, lambda codes: "backup-damaged" in codes)
     assert "damaged" in alpha.succeed(f"blixard volume backups {far}")
@@ -267,7 +267,7 @@ with subtest("in the web UI, an admin takes, verifies, restores and deletes rest
     expect(snapshot).to_have_count(0)
 
 with subtest("the web UI shows a failed job, and does not restore without a plan"):
-    alpha.succeed(f"printf X | dd of=$(echo /srv/backup/{near}/2*/data.img) conv=notrunc status=none")
+    alpha.succeed(f"printf X | dd of=$(ls /srv/backup/{near}/2*/data.img/* | head -n 1) conv=notrunc status=none")
     confirm(admin, backup.get_by_role("button", name="Verify"))
     expect(table_row(admin, "Volume jobs", "^verifyfailed")).to_contain_text("damaged")
     expect(backup).to_contain_text("damaged")

@@ -1,5 +1,7 @@
 //! The RPCs through which the volume jobs of other hosts read this host's snapshots.
 
+use std::sync::Arc;
+
 use blixard_host::backup::snapshot_index::HostListing;
 use blixard_host::backup::targets::directory::DirectoryStore;
 use blixard_model::limits;
@@ -27,7 +29,8 @@ impl ApiService {
         check_size(limits::BACKUP_NAME, "name", name.len())?;
         check_size(limits::CONFIG_STRING, "image", image.len())?;
         let snapshots = DirectoryStore::snapshots(&self.instances()?.volumes(), &parse(&instance)?);
-        let read = move || snapshots.read_chunk(&name, &image, offset).map_err(|error| error.to_string());
+        let reader = Arc::clone(&self.snapshot_chunks);
+        let read = move || reader.read(&snapshots, &name, &image, offset).map_err(|error| error.to_string());
         let (offset, data) = on_disk(read).await?;
         Ok(proto::ReadSnapshotReply { offset, data })
     }

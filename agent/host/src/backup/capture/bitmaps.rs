@@ -1,30 +1,46 @@
 //! The dirty bitmaps in which QEMU records what a guest has changed since a backup.
 //!
-//! Each incremental backup starts a bitmap with a random id, and stores that id. A bitmap is never cleared or stopped,
+//! Each incremental backup or snapshot starts a bitmap with a random id, and stores that id. A bitmap is never cleared or stopped,
 //! and ends with its QEMU. So if it exists, it has every change since its backup, whatever has failed in between.
 
 use serde_json::{Value, json};
 
 use crate::hypervisor::qmp::{Monitor, MonitorError, all};
 
-/// The range of an image that one bit stands for, and that one file of an incremental backup holds.
+/// The range of an image that one bit stands for, and one piece of an incremental backup.
 pub const PIECE_BYTES: u64 = 2 << 20;
-const NAME_PREFIX: &str = "blixard-bitmap-";
 /// A copy of the base's bitmap at the time of the snapshot. QEMU does not export one that is recording.
 pub(super) const CHANGES: &str = "blixard-bitmap-changes";
+
+/// The copies that build on each other. A capture leaves the bitmap of the other series alone.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BitmapSeries {
+    Backups,
+    Snapshots,
+}
+
+impl BitmapSeries {
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::Backups => "blixard-bitmap-since-",
+            Self::Snapshots => "blixard-bitmap-snapshot-",
+        }
+    }
+}
 
 /// The ids of the bitmaps that a capture uses.
 #[derive(Clone, Debug)]
 pub struct TrackingBitmaps {
+    pub series: BitmapSeries,
     /// The bitmap of the backup that the new one builds on.
     pub base: Option<String>,
     pub next: String,
 }
 
 impl TrackingBitmaps {
-    /// Removes the bitmaps that other backups have left on a block node. Returns the name of the base's, if it is there.
+    /// Removes the bitmaps that the series has left on a block node. Returns the name of the base's, if it is there.
     pub(super) fn keep_only_base(&self, monitor: &mut Monitor, node: &str) -> Result<Option<String>, MonitorError> {
-        let base = self.base.as_deref().map(name_of);
+        let base = self.base.as_deref().map(|id| self.name_of(id));
         let nodes = monitor.execute("query-named-block-nodes", &json!({ "flat": true }))?;
         let own = all(&nodes).filter(|found| found["node-name"] == node);
         let mut kept = None;
@@ -32,7 +48,7 @@ impl TrackingBitmaps {
             let name = bitmap["name"].as_str().unwrap_or_default();
             if base.as_deref() == Some(name) && bitmap["recording"] == true {
                 kept = Some(name.to_owned());
-            } else if name.starts_with(NAME_PREFIX) {
+            } else if name == CHANGES || name.starts_with(self.series.prefix()) {
                 monitor.execute("block-dirty-bitmap-remove", &json!({ "node": node, "name": name }))?;
             }
         }
@@ -41,8 +57,12 @@ impl TrackingBitmaps {
 
     /// Returns the action of a transaction that starts the next bitmap.
     pub(super) fn start_action(&self, node: &str) -> Value {
-        let bitmap = json!({ "node": node, "name": name_of(&self.next), "granularity": PIECE_BYTES });
+        let bitmap = json!({ "node": node, "name": self.name_of(&self.next), "granularity": PIECE_BYTES });
         json!({ "type": "block-dirty-bitmap-add", "data": bitmap })
+    }
+
+    fn name_of(&self, id: &str) -> String {
+        format!("{}{id}", self.series.prefix())
     }
 }
 
@@ -53,8 +73,4 @@ pub(super) fn copy_actions(node: &str, base: &str) -> [Value; 2] {
         json!({ "type": "block-dirty-bitmap-add", "data": bitmap }),
         json!({ "type": "block-dirty-bitmap-merge", "data": { "node": node, "target": CHANGES, "bitmaps": [base] } }),
     ]
-}
-
-fn name_of(id: &str) -> String {
-    format!("{NAME_PREFIX}since-{id}")
 }

@@ -4,14 +4,22 @@
 //!   db-0/2026-12-21T02-00-05Z/data.img                a sparse copy of a volume, or a directory of its pieces
 //!                             backup.json             the metadata
 //!                             backup-12-HASH.json     a copy of it, named after its sequence number and its hash
+//!                             .pieces/data.img        the names of its pieces, if it has any
 //!   db-0/unfinished/                                  being written, or left by a killed backup
 //!   db-0/.removing/                                   being removed
 //! ```
 //!
 //! A backup appears and disappears by a rename, so no other state is ever listed.
 
+pub mod chunks;
+pub mod extract;
 mod incremental;
+mod patch;
+mod piece;
+mod pieced_image;
 mod pieces;
+mod reader;
+mod repair;
 mod stored_image;
 
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -23,18 +31,21 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use blixard_model::types::InstanceId;
 use blixard_sys::{durable, ignore_missing};
 use incremental::{Base, IncrementalPlan};
-use pieces::{PiecedImage, Reader};
-use rustix::fs::{SeekFrom, seek};
+use pieced_image::PiecedImage;
+pub use pieces::checksum_as_pieces;
+use reader::Reader;
+use repair::DamagedImage;
+use rustix::fs::{OFlags, SeekFrom, seek};
 use stored_image::StoredImage;
 
-use super::{BackupStore, Reuse};
+use super::{BackupStore, PieceEncoding, Reuse, TargetDisk};
 use crate::backup::capture::Capture;
-use crate::backup::capture::bitmaps::{PIECE_BYTES, TrackingBitmaps};
+use crate::backup::capture::bitmaps::{BitmapSeries, PIECE_BYTES, TrackingBitmaps};
 use crate::backup::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry, is_timestamp};
 use crate::backup::error::OperationError;
-use crate::files::space::{HOST_RESERVE_BYTES, Space, ensure_free};
-use crate::files::{anonymous_file, names_in};
-use crate::volumes::checksum::{CHUNK_BYTES, Checksum};
+use crate::files::space::{HOST_RESERVE_BYTES, Space, SpaceError, ensure_free};
+use crate::files::{anonymous_file, names_in, open_file};
+use crate::volumes::checksum::Checksum;
 use crate::volumes::copy::{FileDisk, ImageFile, ReadableDisk, copy, reflink, supports_reflinks, verify_copy};
 use crate::volumes::progress::{VolumeProgress, VolumeStep};
 use crate::volumes::{VolumeDir, random_hex};
@@ -45,6 +56,8 @@ const REMOVING: &str = ".removing";
 const LOCK_FILE: &str = ".lock";
 const PROBE_FILE: &str = ".probe";
 const PROBE_LINK: &str = ".probe-link";
+/// Exists from when a read has found damage in a snapshot until the next snapshot has checked the pieces that it shares.
+const DAMAGE_FILE: &str = ".damaged";
 const SNAPSHOTS: &str = ".snapshots";
 const INCOMPLETE: &str = "has missing or extra pieces";
 const MAX_METADATA_BYTES: u64 = 1 << 20;
@@ -66,7 +79,7 @@ pub struct DirectoryStore {
     contents: Contents,
     /// Excludes other hosts that write the same instance's backups to a network share.
     lock: Option<File>,
-    /// Whether new backups should be incremental. Either kind is always readable.
+    /// Whether new backups should be incremental. Either kind is always readable. Snapshots decide for themselves.
     is_incremental: bool,
     /// Present if the next backup consists of pieces.
     plan: Option<IncrementalPlan>,
@@ -119,26 +132,6 @@ impl DirectoryStore {
         self.own_path().join(name)
     }
 
-    /// Returns the first chunk of an image from `offset` on that is not a hole, and its offset. After the last chunk,
-    /// returns the image's size and no data.
-    ///
-    /// # Errors
-    /// There is no such image, or it cannot be read.
-    pub fn read_chunk(&self, name: &str, image: &str, offset: u64) -> io::Result<(u64, Vec<u8>)> {
-        if !is_snapshot_name(name) || image.starts_with('.') || image.contains('/') {
-            return Err(io::ErrorKind::InvalidInput.into());
-        }
-        let file = File::open(self.path(name).join(image))?;
-        let mut disk = FileDisk::whole(&file)?;
-        let data = if offset < disk.bytes { disk.next_data(offset) } else { disk.bytes };
-        if data >= disk.bytes {
-            return Ok((disk.bytes, Vec::new()));
-        }
-        let start = data - data % CHUNK_BYTES as u64;
-        let mut chunk = vec![0; usize::try_from(disk.bytes - start).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES)];
-        disk.read(start, &mut chunk).map(|()| (start, chunk))
-    }
-
     /// Removes what a killed writer has left.
     pub(crate) fn remove_leftovers(&self) -> Result<(), OperationError> {
         let remove = |name| ignore_missing(fs::remove_dir_all(self.path(name)));
@@ -146,34 +139,27 @@ impl DirectoryStore {
         removed.map_err(OperationError::writing(self.own_path()))
     }
 
-    /// Reads the metadata of the backup `name`. Returns `None` if its directory is empty or has disappeared.
     fn entry(&self, name: String) -> Option<CatalogEntry> {
-        let path = self.path(&name);
-        let files: Vec<_> = match fs::read_dir(&path) {
-            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-                return None;
-            }
-            Err(error) => {
-                return Some(CatalogEntry { name, sequence: 0, metadata: Err(format!("it cannot be read: {error}")) });
-            }
-            Ok(files) => files.flatten().map(|file| file.file_name().to_string_lossy().into_owned()).collect(),
-        };
-        let copy = files.iter().find_map(|file| Some((file.as_str(), parse_copy_name(file)?)));
-        let read = |file: &str| {
-            let mut bytes = Vec::new();
-            File::open(path.join(file)).ok()?.take(MAX_METADATA_BYTES).read_to_end(&mut bytes).ok()?;
-            copy.is_none_or(|(_, (_, hash))| short_hash(&bytes) == hash).then_some(bytes)
-        };
-        let bytes = read(METADATA_FILE).or_else(|| read(copy?.0));
-        match BackupMetadata::parse(&bytes.unwrap_or_default()) {
-            Ok(metadata) => Some(CatalogEntry::new(name, metadata)),
-            Err(_) if files.is_empty() => None,
-            Err(reason) => Some(CatalogEntry {
-                name,
-                sequence: copy.map_or(0, |(_, (sequence, _))| sequence),
-                metadata: Err(reason),
-            }),
-        }
+        read_entry(&self.path(&name), name)
+    }
+
+    /// Opens an image of an incremental backup.
+    fn open_pieces(&self, backup: Backup<'_>, image: &str) -> io::Result<PiecedImage> {
+        let bytes = *backup.metadata.images.get(image).ok_or(io::ErrorKind::NotFound)?;
+        let path = self.path(backup.name);
+        let stored = pieces::stored(&path, backup.metadata, image);
+        let stored = stored.ok_or_else(|| io::Error::other(format!("it {INCOMPLETE}")))?;
+        Ok(PiecedImage::new(path.join(image), stored, bytes, self.damage_file()))
+    }
+
+    /// Returns the file that records damage. That of backups is recorded in the host's history instead.
+    fn damage_file(&self) -> Option<PathBuf> {
+        (self.contents == Contents::Snapshots).then(|| self.path(DAMAGE_FILE))
+    }
+
+    /// Returns whether snapshots can be clones of the volumes.
+    fn has_reflinks(&self) -> bool {
+        supports_reflinks(&self.root.with_file_name(self.instance.to_string()), &self.root)
     }
 
     fn reader(&self) -> MutexGuard<'_, Reader> {
@@ -344,31 +330,40 @@ impl BackupStore for DirectoryStore {
         self.catalog(progress)
     }
 
-    fn build_on(&mut self, base: Option<Backup<'_>>, reuse: Reuse) -> Option<String> {
+    fn build_on(&mut self, base: Option<Backup<'_>>, reuse: Reuse, encoding: PieceEncoding) -> Option<String> {
+        let (is_incremental, series) = match self.contents {
+            Contents::Backups => (self.is_incremental, BitmapSeries::Backups),
+            Contents::Snapshots => {
+                (encoding == PieceEncoding::Compressed && !self.has_reflinks(), BitmapSeries::Snapshots)
+            }
+        };
         // One file per image would take the image's whole size there. Pieces of only zeros are left out.
-        let has_pieces = self.is_incremental || self.fills_holes();
+        let has_pieces = is_incremental || self.contents == Contents::Backups && self.fills_holes();
         if !has_pieces {
             self.plan = None;
             return None;
         }
 
-        let mut base = if self.is_incremental { base } else { None };
+        // A backup that earlier releases can read must not link to compressed pieces.
+        let is_usable = |base: &Backup<'_>| encoding == PieceEncoding::Compressed || !base.metadata.is_compressed();
+        let mut base = if is_incremental { base.filter(is_usable) } else { None };
         let mut warning = None;
-        if self.is_incremental
-            && let Err(error) = self.probe(|path, _| fs::hard_link(path, self.path(PROBE_LINK)))
-        {
+        if is_incremental && let Err(error) = self.probe(|path, _| fs::hard_link(path, self.path(PROBE_LINK))) {
             base = None;
             warning =
                 Some(format!("the backup is a full copy, because hard links fail in {}: {error}", self.location()));
         }
 
+        let trusts_base = reuse == Reuse::IfUnchanged && !self.path(DAMAGE_FILE).exists();
         let base_bitmap = match base.and_then(|base| base.metadata.incremental.as_ref()) {
-            Some(incremental) if reuse == Reuse::IfUnchanged => Some(incremental.bitmap.clone()),
+            Some(incremental) if trusts_base => Some(incremental.bitmap.clone()),
             _ => None,
         };
         self.plan = Some(IncrementalPlan {
             base: base.map(|base| Base { path: self.path(base.name), metadata: base.metadata.clone() }),
-            tracking: TrackingBitmaps { base: base_bitmap, next: random_hex(16) },
+            tracking: TrackingBitmaps { series, base: base_bitmap, next: random_hex(16) },
+            encoding,
+            reserve_bytes: HOST_RESERVE_BYTES,
         });
         warning
     }
@@ -377,17 +372,27 @@ impl BackupStore for DirectoryStore {
         self.plan.as_ref().map(|plan| &plan.tracking)
     }
 
-    fn ensure_space(&self, images: &[&File]) -> Result<(), OperationError> {
-        if self.plan.as_ref().is_some_and(|plan| plan.base.is_some()) {
-            // The space is checked for each new piece.
-            return Ok(());
-        }
+    fn ensure_space(&mut self, images: &[&File], disk: TargetDisk) -> Result<(), OperationError> {
         let is_snapshot = self.contents == Contents::Snapshots;
         let reserve = if is_snapshot { HOST_RESERVE_BYTES } else { 0 };
-        let is_shared =
-            is_snapshot && supports_reflinks(&self.root.with_file_name(self.instance.to_string()), &self.root);
+        let is_shared = is_snapshot && self.has_reflinks();
         let allocated = images.iter().filter_map(|file| Some(FileDisk::whole(file).ok()?.allocated_bytes()));
-        Ok(ensure_free(&self.own_path(), reserve + if is_shared { 0 } else { allocated.sum() })?)
+        let path = self.own_path();
+        let room = ensure_free(&path, reserve + if is_shared { 0 } else { allocated.sum() });
+
+        // Shared or compressed data may fit all the same, which shows only piece by piece. Beside the volumes, such an
+        // attempt gets half of the free space, because it would otherwise pause the guests before it fails.
+        if let Err(SpaceError::Insufficient { .. }) = room
+            && let Some(plan) = &mut self.plan
+            && (plan.base.is_some() || plan.encoding == PieceEncoding::Compressed && !is_snapshot)
+        {
+            if disk == TargetDisk::OfVolumes {
+                let free_bytes = Space::of(&path).map_err(OperationError::reading(&path))?.free_bytes;
+                plan.reserve_bytes = plan.reserve_bytes.max(free_bytes / 2);
+            }
+            return Ok(());
+        }
+        Ok(room?)
     }
 
     fn write(
@@ -397,9 +402,13 @@ impl BackupStore for DirectoryStore {
         capture: &mut Capture<'_>,
         progress: &VolumeProgress,
     ) -> Result<BackupMetadata, OperationError> {
-        let publish = |metadata| {
+        let publish = |metadata: BackupMetadata| {
             let renamed = fs::rename(self.path(UNFINISHED), self.path(name))
                 .and_then(|()| durable::sync_directory(&self.own_path()));
+            if renamed.is_ok() && metadata.incremental.as_ref().is_some_and(|incremental| incremental.verified) {
+                // If the file stays, the next snapshot merely reads more.
+                _ = fs::remove_file(self.path(DAMAGE_FILE));
+            }
             renamed.map(|()| metadata).map_err(OperationError::writing(self.own_path()))
         };
         self.fill(metadata, capture, progress).and_then(publish).map_err(|error| {
@@ -427,10 +436,15 @@ impl BackupStore for DirectoryStore {
             return Ok(false);
         }
 
+        // The releases that could read a backup must still be able to.
+        let encoding = if damaged.metadata.is_compressed() { PieceEncoding::Compressed } else { PieceEncoding::Raw };
         let mut is_repaired = false;
         for image in damaged.metadata.images.keys().filter(|image| source.metadata.images.contains_key(*image)) {
-            let directory = self.path(damaged.name).join(image);
-            let repaired = self.reader().repair(&directory, &self.path(source.name).join(image), progress);
+            let backup = self.path(damaged.name);
+            let Some(stored) = pieces::stored(&backup, damaged.metadata, image) else { continue };
+            let donor = self.path(source.name).join(image);
+            let image_to_repair = DamagedImage { directory: &backup.join(image), pieces: &stored, encoding };
+            let repaired = image_to_repair.repair(&donor, &mut self.reader(), progress);
             is_repaired |= repaired.map_err(OperationError::copying(image))?;
         }
         Ok(is_repaired)
@@ -444,7 +458,7 @@ impl BackupStore for DirectoryStore {
         let needed = |image: &String| {
             let path = self.path(backup.name).join(image);
             if backup.metadata.incremental.is_some() {
-                return Some(pieces::list(&path).ok()?.len() as u64 * PIECE_BYTES);
+                return Some(pieces::present(&path).ok()?.len() as u64 * PIECE_BYTES);
             }
             let source = File::open(path).ok()?;
             let is_shared = anonymous_file(volumes).is_ok_and(|probe| reflink(&source, &probe));
@@ -466,7 +480,7 @@ impl BackupStore for DirectoryStore {
             let reason = match fs::metadata(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => "is missing".to_owned(),
                 Ok(_) if backup.metadata.incremental.is_some() => {
-                    pieces::list(&path).ok().filter(|found| !pieces::is_complete(found, backup.metadata, image))?;
+                    pieces::present(&path).ok().filter(|found| !pieces::is_complete(found, backup.metadata, image))?;
                     INCOMPLETE.to_owned()
                 }
                 Ok(file) if file.len() != *noted => format!("has {} bytes, expected {noted}", file.len()),
@@ -488,11 +502,16 @@ impl BackupStore for DirectoryStore {
         }
 
         let stored = StoredImage::new(self, backup, image);
-        if backup.metadata.incremental.is_some() {
-            stored.read_pieces(target, progress)
-        } else {
-            stored.read_file(target, progress)
+        if backup.metadata.incremental.is_none() {
+            return stored.read_file(target, progress);
         }
+
+        let outcome = stored.read_pieces(target, progress);
+        if matches!(outcome, Err(OperationError::Damaged { .. })) {
+            // The read's own error matters more.
+            _ = self.damage_file().map(File::create);
+        }
+        outcome
     }
 
     fn open_in_place(
@@ -506,7 +525,7 @@ impl BackupStore for DirectoryStore {
         let path = self.path(backup.name).join(image);
         let unreadable = OperationError::reading(&path);
         Ok(Some(if backup.metadata.incremental.is_some() {
-            Box::new(PiecedImage::open(path.clone(), backup.metadata.images[image]).map_err(unreadable)?)
+            Box::new(self.open_pieces(backup, image).map_err(unreadable)?)
         } else {
             Box::new(File::open(&path).and_then(ImageFile::new).map_err(unreadable)?)
         }))
@@ -527,6 +546,33 @@ impl BackupStore for DirectoryStore {
             renamed.and_then(|()| fs::remove_dir_all(&removing)).map_err(OperationError::writing(self.path(name)))?;
         }
         outcome
+    }
+}
+
+/// Reads the metadata of the backup `name` in `path`. Returns `None` if that directory is empty or has disappeared.
+fn read_entry(path: &Path, name: String) -> Option<CatalogEntry> {
+    let files: Vec<_> = match fs::read_dir(path) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            return None;
+        }
+        Err(error) => {
+            return Some(CatalogEntry { name, sequence: 0, metadata: Err(format!("it cannot be read: {error}")) });
+        }
+        Ok(files) => files.flatten().map(|file| file.file_name().to_string_lossy().into_owned()).collect(),
+    };
+    let copy = files.iter().find_map(|file| Some((file.as_str(), parse_copy_name(file)?)));
+    let read = |file: &str| {
+        let mut bytes = Vec::new();
+        open_file(&path.join(file), OFlags::RDONLY).ok()?.take(MAX_METADATA_BYTES).read_to_end(&mut bytes).ok()?;
+        copy.is_none_or(|(_, (_, hash))| short_hash(&bytes) == hash).then_some(bytes)
+    };
+    let bytes = read(METADATA_FILE).or_else(|| read(copy?.0));
+    match BackupMetadata::parse(&bytes.unwrap_or_default()) {
+        Ok(metadata) => Some(CatalogEntry::new(name, metadata)),
+        Err(_) if files.is_empty() => None,
+        Err(reason) => {
+            Some(CatalogEntry { name, sequence: copy.map_or(0, |(_, (sequence, _))| sequence), metadata: Err(reason) })
+        }
     }
 }
 

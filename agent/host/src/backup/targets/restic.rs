@@ -24,7 +24,7 @@ use error::ResticError;
 use listing::{Group, ResticSnapshot, instance_tags};
 use process::{DataStream, Process};
 
-use super::BackupStore;
+use super::{BackupStore, TargetDisk};
 use crate::backup::capture::Capture;
 use crate::backup::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry};
 use crate::backup::error::OperationError;
@@ -171,7 +171,7 @@ impl BackupStore for Repository<'_> {
     }
 
     /// The size of a deduplicated copy is not known in advance.
-    fn ensure_space(&self, _: &[&File]) -> Result<(), OperationError> {
+    fn ensure_space(&mut self, _: &[&File], _: TargetDisk) -> Result<(), OperationError> {
         Ok(())
     }
 

@@ -8,10 +8,10 @@ use blixard_host::backup::capture::Capture;
 use blixard_host::backup::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry};
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::snapshot_index::Located;
-use blixard_host::backup::targets::BackupStore;
-use blixard_host::backup::targets::directory::DirectoryStore;
+use blixard_host::backup::targets::directory::{DirectoryStore, checksum_as_pieces};
+use blixard_host::backup::targets::{BackupStore, TargetDisk};
 use blixard_host::volumes::checksum::Checksum;
-use blixard_host::volumes::copy::{self, ReadableDisk};
+use blixard_host::volumes::copy::{self, FileDisk, ReadableDisk};
 use blixard_host::volumes::progress::VolumeProgress;
 use blixard_proto::api as proto;
 use blixard_sys::ErrorText;
@@ -69,8 +69,8 @@ impl BackupStore for AllSnapshots<'_> {
         self.own.open_for_writing(progress)
     }
 
-    fn ensure_space(&self, images: &[&File]) -> Result<(), OperationError> {
-        self.own.ensure_space(images)
+    fn ensure_space(&mut self, images: &[&File], disk: TargetDisk) -> Result<(), OperationError> {
+        self.own.ensure_space(images, disk)
     }
 
     fn write(
@@ -123,13 +123,21 @@ impl BackupStore for AllSnapshots<'_> {
         let bytes = snapshot.metadata.images[image];
         let mut disk = RemoteImage { cluster: &self.job.cluster, request, bytes, chunk: None };
 
-        let read = match target {
-            Some(target) => copy::copy(&mut disk, target, progress),
-            None => copy::checksum(&mut disk, progress),
+        let failed = OperationError::copying(image);
+        let checksum = match target {
+            Some(target) => copy::copy(&mut disk, target, progress).map_err(&failed)?,
+            None => copy::checksum(&mut disk, progress).map_err(&failed)?,
         };
-        let checksum = read.map_err(OperationError::copying(image))?;
 
-        if snapshot.metadata.checksums.get(image).is_some_and(|expected| *expected != checksum) {
+        // An image of pieces has a checksum of another kind. The other host has checked each piece.
+        let found = match target {
+            _ if snapshot.metadata.incremental.is_none() => checksum.clone(),
+            Some(target) => {
+                checksum_as_pieces(&mut FileDisk { file: target, from: 0, bytes }, progress).map_err(&failed)?
+            }
+            None => return Ok(None),
+        };
+        if snapshot.metadata.checksums.get(image).is_some_and(|expected| *expected != found) {
             return Err(damaged(format!("{} does not match its checksum", image.escape_debug())));
         }
         Ok(Some(checksum))

@@ -4,20 +4,22 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use blixard_sys::durable;
-use rustix::fs::{Advice, fadvise};
+use blixard_sys::{durable, ignore_missing};
 
-use super::pieces::{self, ImagePiece, Pieces, Reader};
+use super::patch;
+use super::piece::{ImagePiece, Part, PartWriter};
+use super::pieces::{self, PieceSource, Pieces};
+use super::reader::Reader;
 use crate::backup::capture::Capture;
-use crate::backup::capture::bitmaps::{PIECE_BYTES, TrackingBitmaps};
+use crate::backup::capture::bitmaps::{BitmapSeries, PIECE_BYTES, TrackingBitmaps};
 use crate::backup::catalog::{BackupMetadata, Incremental};
 use crate::backup::error::OperationError;
-use crate::files::space::{HOST_RESERVE_BYTES, SpaceError, ensure_free};
-use crate::volumes::checksum::{CHUNK_BYTES, is_zero};
-use crate::volumes::copy::{ImageCopyError, write_sparse};
+use crate::backup::targets::PieceEncoding;
+use crate::files::space::{SpaceError, ensure_free};
+use crate::volumes::copy::ImageCopyError;
 use crate::volumes::progress::{VolumeProgress, VolumeStep};
 
 /// What the next backup builds on.
@@ -25,6 +27,9 @@ use crate::volumes::progress::{VolumeProgress, VolumeStep};
 pub struct IncrementalPlan {
     pub base: Option<Base>,
     pub tracking: TrackingBitmaps,
+    pub encoding: PieceEncoding,
+    /// The space that must stay free in the target.
+    pub reserve_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -46,9 +51,19 @@ struct Writer<'a> {
     path: &'a Path,
     reader: &'a mut Reader,
     progress: &'a VolumeProgress,
+    parts: PartWriter,
+    /// The form of a piece that is stored whole.
+    whole: Part,
+    reserve_bytes: u64,
     summary: Incremental,
-    /// The pieces to sync and read back, each with the name of its image.
-    written: Vec<(&'a str, ImagePiece)>,
+    /// The files to sync and read back.
+    written: Vec<NewFile<'a>>,
+}
+
+struct NewFile<'a> {
+    image: &'a str,
+    piece: ImagePiece,
+    part: Part,
 }
 
 impl IncrementalPlan {
@@ -61,16 +76,42 @@ impl IncrementalPlan {
         reader: &mut Reader,
         progress: &VolumeProgress,
     ) -> Result<(), OperationError> {
-        let summary =
-            Incremental { bitmap: self.tracking.next.clone(), read_bytes: 0, stored_bytes: 0, verified: true };
-        let mut writer = Writer { path, reader, progress, summary, written: Vec::new() };
+        let summary = Incremental {
+            bitmap: self.tracking.next.clone(),
+            read_bytes: 0,
+            stored_bytes: 0,
+            verified: true,
+            compressed: self.encoding == PieceEncoding::Compressed,
+        };
+
+        // Compression is slower than a fast disk, so a snapshot does without it while its guest waits.
+        let is_urgent =
+            self.tracking.series == BitmapSeries::Snapshots && (capture.has_paused() || metadata.before_update);
+        let mut writer = Writer {
+            path,
+            reader,
+            progress,
+            parts: PartWriter::new(),
+            whole: if summary.compressed && !is_urgent { Part::Compressed } else { Part::Raw },
+            reserve_bytes: self.reserve_bytes,
+            summary,
+            written: Vec::new(),
+        };
+
+        let mut images = Vec::new();
         for (image, bytes) in &metadata.images {
             let base = self.base.as_ref().map_or_default(|base| base.image(image, *bytes, capture));
             let stored = writer.write_image(image, capture, &base)?;
             metadata.checksums.insert(image.clone(), pieces::checksum(&stored));
+            images.push((image, stored));
         }
+
+        // The rest reads only the backup, so the guest is released first.
         capture.finish()?;
-        writer.read_back(metadata)?;
+        writer.read_back()?;
+        for (image, stored) in images {
+            complete_image(path, image, &stored)?;
+        }
         metadata.incremental = Some(writer.summary);
         Ok(())
     }
@@ -79,7 +120,7 @@ impl IncrementalPlan {
 impl Base {
     fn image(&self, image: &str, bytes: u64, capture: &Capture<'_>) -> BaseImage {
         let directory = self.path.join(image);
-        let pieces = pieces::list(&directory).unwrap_or_default();
+        let pieces = pieces::present(&directory).unwrap_or_default();
         let is_comparable =
             self.metadata.images.get(image) == Some(&bytes) && pieces::is_complete(&pieces, &self.metadata, image);
         let changed = if is_comparable { capture.changed_pieces(image) } else { None };
@@ -88,11 +129,15 @@ impl Base {
 }
 
 impl BaseImage {
-    /// Links a piece of `length` bytes into `directory`, and returns whether that worked.
-    fn link(&self, piece: ImagePiece, length: u64, directory: &Path) -> bool {
-        let source = self.directory.join(piece.name());
-        fs::symlink_metadata(&source).is_ok_and(|file| file.is_file() && file.len() == length)
-            && fs::hard_link(&source, directory.join(piece.name())).is_ok()
+    /// Links all files of a piece of `length` bytes into `directory`, and returns whether that worked.
+    fn link(&self, piece: ImagePiece, length: usize, directory: &Path) -> bool {
+        let Ok(files) = piece.files(&self.directory) else { return false };
+        files.iter().all(|(part, file)| {
+            let is_plausible = if *part == Part::Raw { file.len() == length as u64 } else { file.len() > 0 };
+            file.is_file()
+                && is_plausible
+                && fs::hard_link(piece.path(&self.directory, *part), piece.path(directory, *part)).is_ok()
+        })
     }
 }
 
@@ -107,13 +152,12 @@ impl<'a> Writer<'a> {
         let directory = self.path.join(image);
         fs::DirBuilder::new().mode(0o700).create(&directory).map_err(OperationError::writing(&directory))?;
         let mut disk = capture.disk(image)?;
-        let bytes = disk.bytes();
+        let mut source = PieceSource::new(&mut *disk);
 
         let mut stored = Pieces::new();
-        let mut next_data = 0;
-        for at in (0..bytes.div_ceil(PIECE_BYTES)).map(|number| number * PIECE_BYTES) {
-            let length = PIECE_BYTES.min(bytes - at);
-            self.progress.advance(length)?;
+        for at in pieces::offsets(source.bytes()) {
+            let length = pieces::length_at(at, source.bytes());
+            self.progress.advance(length as u64)?;
 
             // An unchanged piece is linked without being read. If the base lacks it, it still has only zeros.
             if base.changed.as_ref().is_some_and(|changed| !changed.contains(&at)) {
@@ -123,42 +167,73 @@ impl<'a> Writer<'a> {
                     stored.insert(at, piece);
                     continue;
                 }
+                unlink(piece, &directory)?;
             }
 
-            // A piece that lies in a hole need not be read either.
-            if next_data <= at {
-                next_data = disk.next_data(at);
+            let read = source.read(at).map_err(ImageCopyError::Read).map_err(OperationError::copying(image))?;
+            if let Some(data) = read {
+                stored.insert(at, self.store_piece(image, at, data, base)?);
             }
-            if next_data >= at + length {
-                continue;
-            }
-
-            let mut data = vec![0; usize::try_from(length).expect("a piece fits in memory")];
-            disk.read(at, &mut data).map_err(ImageCopyError::Read).map_err(OperationError::copying(image))?;
-            self.summary.read_bytes += length;
-            if data.chunks(CHUNK_BYTES).all(is_zero) {
-                continue;
-            }
-
-            // An equal piece of the base is shared only if it is intact, so that the new backup inherits no damage.
-            let piece = ImagePiece { at, hash: blake3::hash(&data) };
-            let is_linked = base.pieces.get(&at) == Some(&piece)
-                && self.reader.check(&base.directory, piece).is_ok()
-                && base.link(piece, length, &directory);
-            if !is_linked {
-                self.ensure_room(length)?;
-                write_piece(&directory.join(piece.name()), &data).map_err(OperationError::copying(image))?;
-                self.summary.stored_bytes += length;
-                self.written.push((image, piece));
-            }
-            stored.insert(at, piece);
         }
+        self.summary.read_bytes += source.read_bytes;
         Ok(stored)
     }
 
-    /// Checks the room for one piece, since the total is unknown. The target may share its disk with the Raft log.
+    /// Stores a piece as a link, as a patch or whole, whichever is the first that works.
+    fn store_piece(
+        &mut self,
+        image: &'a str,
+        at: u64,
+        data: &[u8],
+        base: &BaseImage,
+    ) -> Result<ImagePiece, OperationError> {
+        let directory = self.path.join(image);
+        let piece = ImagePiece::of(at, data);
+
+        // An equal piece of the base is shared only if it is intact, so that the new backup inherits no damage.
+        if base.pieces.get(&at) == Some(&piece) && self.reader.check(&base.directory, piece).is_ok() {
+            if base.link(piece, data.len(), &directory) {
+                return Ok(piece);
+            }
+            unlink(piece, &directory)?;
+        }
+
+        self.ensure_room(data.len() as u64)?;
+        let patch = if self.summary.compressed { self.link_base(piece, data, base, &directory) } else { None };
+        let (part, content) = match &patch {
+            Some(patch) => (Part::Patch, patch.as_slice()),
+            None => (self.whole, data),
+        };
+        let written = self.parts.write(&piece.path(&directory, part), part, content);
+        self.summary.stored_bytes += written.map_err(OperationError::copying(image))?;
+        self.written.push(NewFile { image, piece, part });
+        Ok(piece)
+    }
+
+    /// Links an earlier version of a piece as its base, if that is intact and similar enough. Returns the patch for it.
+    ///
+    /// The patch is against the last version that was stored whole, so a piece never needs more than two files.
+    fn link_base(&mut self, piece: ImagePiece, data: &[u8], base: &BaseImage, directory: &Path) -> Option<Vec<u8>> {
+        let earlier = *base.pieces.get(&piece.at)?;
+        let (part, _) = *earlier.files(&base.directory).ok()?.first()?;
+        if part == Part::Raw {
+            return None;
+        }
+
+        let mut earlier_data = Vec::new();
+        if earlier.read_part(&base.directory, part, &mut earlier_data).is_err() {
+            // This records the damage, which the earlier backups have.
+            _ = self.reader.check(&base.directory, earlier);
+            return None;
+        }
+        let patch = patch::between(&earlier_data, data)?;
+        fs::hard_link(earlier.path(&base.directory, part), piece.path(directory, Part::Base)).ok()?;
+        Some(patch)
+    }
+
+    /// Checks the room for one piece, since the total is unknown.
     fn ensure_room(&self, length: u64) -> Result<(), OperationError> {
-        ensure_free(self.path, length + HOST_RESERVE_BYTES).map_err(|error| match error {
+        ensure_free(self.path, length + self.reserve_bytes).map_err(|error| match error {
             SpaceError::Insufficient { .. } => {
                 OperationError::TargetFull(self.path.parent().unwrap_or(self.path).to_owned())
             }
@@ -166,32 +241,31 @@ impl<'a> Writer<'a> {
         })
     }
 
-    /// Syncs and checks the new pieces, and the directory of each image.
-    fn read_back(&self, metadata: &BackupMetadata) -> Result<(), OperationError> {
-        self.progress.begin(VolumeStep::Verifying, self.summary.stored_bytes);
-        for (image, piece) in &self.written {
+    /// Syncs the new files, and checks their pieces.
+    fn read_back(&self) -> Result<(), OperationError> {
+        self.progress.begin(VolumeStep::Verifying, self.written.len() as u64 * PIECE_BYTES);
+        for NewFile { image, piece, part } in &self.written {
             let directory = self.path.join(image);
             let synced =
-                File::options().write(true).open(directory.join(piece.name())).and_then(|file| file.sync_all());
-            let data = synced.and_then(|()| piece.read(&directory)).map_err(OperationError::writing(&directory))?;
-            self.progress.advance(data.len() as u64)?;
-        }
-        for image in metadata.images.keys() {
-            let directory = self.path.join(image);
-            let listed = durable::sync_directory(&directory).and_then(|()| pieces::list(&directory));
-            if !pieces::is_complete(&listed.map_err(OperationError::writing(&directory))?, metadata, image) {
-                return Err(OperationError::copying(image)(ImageCopyError::Differs));
-            }
+                File::options().write(true).open(piece.path(&directory, *part)).and_then(|file| file.sync_all());
+            synced.and_then(|()| piece.read(&directory)).map_err(OperationError::writing(&directory))?;
+            self.progress.advance(PIECE_BYTES)?;
         }
         Ok(())
     }
 }
 
-fn write_piece(path: &Path, data: &[u8]) -> Result<(), ImageCopyError> {
-    let file = File::options().write(true).create_new(true).mode(0o600).open(path).map_err(ImageCopyError::Write)?;
-    write_sparse(&file, 0, data)?;
-    file.set_len(data.len() as u64).map_err(ImageCopyError::Write)?;
-    // This starts the writeback without waiting, so that the later syncs have little left to do.
-    _ = fadvise(&file, 0, None, Advice::DontNeed);
-    Ok(())
+/// Removes the link that remains if only one file of a piece could be linked.
+fn unlink(piece: ImagePiece, directory: &Path) -> Result<(), OperationError> {
+    ignore_missing(fs::remove_file(piece.path(directory, Part::Base))).map_err(OperationError::writing(directory))
+}
+
+/// Syncs the directory of an image, checks that it has the `stored` pieces, and writes their list.
+fn complete_image(backup: &Path, image: &str, stored: &Pieces) -> Result<(), OperationError> {
+    let directory = backup.join(image);
+    let present = durable::sync_directory(&directory).and_then(|()| pieces::present(&directory));
+    if present.map_err(OperationError::writing(&directory))? != *stored {
+        return Err(OperationError::copying(image)(ImageCopyError::Differs));
+    }
+    pieces::write_list(backup, image, stored).map_err(OperationError::writing(backup))
 }

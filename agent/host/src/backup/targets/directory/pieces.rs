@@ -1,76 +1,47 @@
-//! Reads an image of an incremental backup, which is a directory of pieces.
+//! The pieces that make up an image of an incremental backup.
 //!
-//! A piece is a file named `NUMBER-HASH` whose content never changes, except to be repaired. One of only zeros is left out.
-//! The image's checksum covers the names, and so reveals a missing piece.
+//! A piece of only zeros is left out. The image's checksum covers the names of the others, and so reveals a missing
+//! piece. A list of those names, beside the image, tells which piece that is.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
-use std::io::{self, Read as _};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Advice, OFlags, fadvise};
+use blixard_sys::durable;
+use rustix::fs::OFlags;
 
+use super::piece::{ImagePiece, Part};
 use crate::backup::capture::bitmaps::PIECE_BYTES;
 use crate::backup::catalog::BackupMetadata;
 use crate::files::{names_in, open_file};
-use crate::volumes::checksum::{CHUNK_BYTES, Checksum, ImageHasher};
-use crate::volumes::copy::{ImageCopyError, ReadableDisk, write_sparse};
+use crate::volumes::checksum::{CHUNK_BYTES, Checksum, is_zero};
+use crate::volumes::copy::{ImageCopyError, ReadableDisk};
 use crate::volumes::progress::VolumeProgress;
 
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct ImagePiece {
-    pub at: u64,
-    pub hash: blake3::Hash,
-}
+/// The directory of a backup that has the list of each image. No image has a name that starts with a dot.
+const LISTS: &str = ".pieces";
+/// Enough for an image of 25 TiB.
+const MAX_LIST_BYTES: u64 = 1 << 30;
 
 /// The pieces of an image, by offset.
 pub type Pieces = BTreeMap<u64, ImagePiece>;
 
-impl ImagePiece {
-    fn parse(name: &str) -> Option<Self> {
-        let (number, hash) = name.split_once('-')?;
-        Some(Self { at: number.parse::<u64>().ok()?.checked_mul(PIECE_BYTES)?, hash: hash.parse().ok()? })
+/// Returns the pieces of which `directory` has all files.
+pub fn present(directory: &Path) -> io::Result<Pieces> {
+    let mut found: HashMap<ImagePiece, Vec<Part>> = HashMap::new();
+    for (piece, part) in names_in(directory)?.iter().filter_map(|name| ImagePiece::parse(name)) {
+        found.entry(piece).or_default().push(part);
     }
-
-    pub fn name(&self) -> String {
-        format!("{:08}-{}", self.at / PIECE_BYTES, self.hash)
-    }
-
-    /// Returns the piece as it is on the disk, bypassing the page cache. Fails unless it is intact.
-    pub fn read(&self, directory: &Path) -> io::Result<Vec<u8>> {
-        let file = File::open(directory.join(self.name()))?;
-        _ = fadvise(&file, 0, None, Advice::DontNeed);
-        let mut data = Vec::new();
-        file.take(PIECE_BYTES + 1).read_to_end(&mut data)?;
-        if blake3::hash(&data) == self.hash {
-            Ok(data)
-        } else {
-            Err(io::Error::other(format!("piece {} does not match its checksum", self.at / PIECE_BYTES)))
-        }
-    }
-
-    /// Replaces the content of the piece in `directory` with its intact `data`, for all backups that link to the file.
-    fn overwrite(&self, directory: &Path, data: &[u8]) -> io::Result<()> {
-        // A truncation would destroy the rest of the piece if the write then failed. Zeros may be damaged too, so all
-        // bytes are written.
-        let file = open_file(&directory.join(self.name()), OFlags::WRONLY)?;
-        file.write_all_at(data, 0)?;
-        if file.metadata()?.len() > data.len() as u64 {
-            file.set_len(data.len() as u64)?;
-        }
-        file.sync_all()?;
-        self.read(directory).map(drop)
-    }
+    found.retain(|_, parts| Part::FORMS.iter().any(|form| form.iter().all(|part| parts.contains(part))));
+    Ok(found.into_keys().map(|piece| (piece.at, piece)).collect())
 }
 
-pub fn list(directory: &Path) -> io::Result<Pieces> {
-    Ok(names_in(directory)?.iter().filter_map(|name| ImagePiece::parse(name)).map(|piece| (piece.at, piece)).collect())
-}
-
-pub fn checksum(pieces: &Pieces) -> Checksum {
-    let lines: Vec<_> = pieces.values().map(|piece| piece.name() + "\n").collect();
-    Checksum::of(lines.concat().as_bytes())
+/// Returns the pieces that a backup has stored for `image`, even if some are missing now. `None` if that is unknown.
+pub fn stored(backup: &Path, metadata: &BackupMetadata, image: &str) -> Option<Pieces> {
+    let is_right = |pieces: &Pieces| is_complete(pieces, metadata, image);
+    present(&backup.join(image)).ok().filter(is_right).or_else(|| read_list(backup, image).ok().filter(is_right))
 }
 
 /// Returns whether these are the pieces that a backup has stored for `image`.
@@ -78,169 +49,89 @@ pub fn is_complete(pieces: &Pieces, metadata: &BackupMetadata, image: &str) -> b
     metadata.checksums.get(image) == Some(&checksum(pieces))
 }
 
-/// An image that is read in place. Each piece is checked when it is first needed.
-pub struct PiecedImage {
-    directory: PathBuf,
-    pieces: Pieces,
-    bytes: u64,
-    intact: HashSet<u64>,
+pub fn checksum(pieces: &Pieces) -> Checksum {
+    Checksum::of(list_of(pieces).as_bytes())
 }
 
-impl PiecedImage {
-    pub fn open(directory: PathBuf, bytes: u64) -> io::Result<Self> {
-        Ok(Self { pieces: list(&directory)?, directory, bytes, intact: HashSet::new() })
-    }
-
-    /// Fills `part`, which lies within one piece, from offset `at` of the image.
-    fn read_part(&mut self, at: u64, part: &mut [u8]) -> io::Result<()> {
-        let Some(piece) = self.pieces.get(&(at - at % PIECE_BYTES)) else {
-            part.fill(0);
-            return Ok(());
-        };
-        if !self.intact.contains(&piece.at) {
-            piece.read(&self.directory)?;
-            self.intact.insert(piece.at);
+/// Returns the checksum that a disk has as an image of pieces.
+///
+/// # Errors
+/// `Read`, `Cancelled`.
+pub fn checksum_as_pieces(disk: &mut dyn ReadableDisk, progress: &VolumeProgress) -> Result<Checksum, ImageCopyError> {
+    let mut pieces = Pieces::new();
+    let mut source = PieceSource::new(disk);
+    for at in offsets(source.bytes()) {
+        progress.check()?;
+        if let Some(data) = source.read(at).map_err(ImageCopyError::Read)? {
+            pieces.insert(at, ImagePiece::of(at, data));
         }
-        File::open(self.directory.join(piece.name()))?.read_exact_at(part, at - piece.at)
     }
+    Ok(checksum(&pieces))
 }
 
-impl ReadableDisk for PiecedImage {
-    fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
-    fn read(&mut self, mut at: u64, mut chunk: &mut [u8]) -> io::Result<()> {
-        while !chunk.is_empty() {
-            let in_piece = usize::try_from(PIECE_BYTES - at % PIECE_BYTES).expect("a piece fits into memory");
-            let (part, rest) = chunk.split_at_mut(in_piece.min(chunk.len()));
-            self.read_part(at, part)?;
-            at += part.len() as u64;
-            chunk = rest;
-        }
-        Ok(())
-    }
+/// Returns the offset of each piece of an image of `bytes`.
+pub fn offsets(bytes: u64) -> impl Iterator<Item = u64> {
+    (0..bytes.div_ceil(PIECE_BYTES)).map(|number| number * PIECE_BYTES)
 }
 
-/// Reads pieces for one job, and remembers the results, which also concern the backups that share them.
-#[derive(Debug, Default)]
-pub struct Reader {
-    /// Each with its inode, because another backup may have a copy of its own.
-    intact: HashSet<(ImagePiece, u64)>,
-    damaged: HashSet<ImagePiece>,
+/// Returns the length of the piece at offset `at` in an image of `bytes`.
+pub fn length_at(at: u64, bytes: u64) -> usize {
+    usize::try_from(PIECE_BYTES.min(bytes.saturating_sub(at))).expect("a piece fits into memory")
 }
 
-impl Reader {
-    /// Checks a piece, unless it has passed already as part of another backup.
-    pub fn check(&mut self, directory: &Path, piece: ImagePiece) -> io::Result<()> {
-        let key = fs::metadata(directory.join(piece.name())).ok().map(|file| (piece, file.ino()));
-        if key.is_none_or(|key| !self.intact.contains(&key)) {
-            self.read(directory, piece)?;
-            self.intact.extend(key);
-        }
-        Ok(())
-    }
-
-    fn read(&mut self, directory: &Path, piece: ImagePiece) -> io::Result<Vec<u8>> {
-        piece.read(directory).inspect_err(|_| {
-            self.damaged.insert(piece);
-        })
-    }
-
-    /// Repairs the damaged pieces in `directory` that are intact in `source`. Returns whether there were any.
-    pub fn repair(
-        &mut self,
-        directory: &Path,
-        source: &Path,
-        progress: &VolumeProgress,
-    ) -> Result<bool, ImageCopyError> {
-        let available = list(source).map_err(ImageCopyError::Read)?;
-        let mut is_repaired = false;
-        for piece in list(directory).unwrap_or_default().into_values() {
-            progress.advance(0)?;
-            if available.get(&piece.at) != Some(&piece) || self.check(directory, piece).is_ok() {
-                continue;
-            }
-            // This read checks the data against the piece's name.
-            let Ok(data) = piece.read(source) else { continue };
-            piece.overwrite(directory, &data).map_err(ImageCopyError::Write)?;
-            is_repaired = true;
-        }
-        Ok(is_repaired)
-    }
-
-    /// Returns whether an image has one of the damaged pieces that were found so far.
-    pub fn has_known_damage(&self, directory: &Path) -> bool {
-        let mut errors = self.damaged.iter().filter_map(|piece| piece.read(directory).err());
-        errors.any(|error| error.kind() != io::ErrorKind::NotFound)
-    }
-
-    /// Checks an image of `bytes`. Continues after a damaged piece, because other backups may share only a later one.
-    pub fn verify(
-        &mut self,
-        directory: &Path,
-        pieces: &Pieces,
-        bytes: u64,
-        progress: &VolumeProgress,
-    ) -> Result<(), ImageCopyError> {
-        let mut verdict = Ok(());
-        let mut done = 0;
-        for piece in pieces.values() {
-            verdict = verdict.and(self.check(directory, *piece));
-            progress.advance(piece.at - done)?;
-            done = piece.at;
-        }
-        progress.advance(bytes.saturating_sub(done))?;
-        verdict.map_err(ImageCopyError::Read)
-    }
-
-    /// Writes an image of `bytes` into an empty file and syncs it. Returns the checksum that it must read back with.
-    pub fn assemble(
-        &mut self,
-        directory: &Path,
-        pieces: &Pieces,
-        bytes: u64,
-        target: &File,
-        progress: &VolumeProgress,
-    ) -> Result<Checksum, ImageCopyError> {
-        let mut hasher = ImageHasher::default();
-        let mut done = 0;
-        for piece in pieces.values() {
-            let data = self.read(directory, *piece).map_err(ImageCopyError::Read)?;
-            for (index, chunk) in data.chunks(CHUNK_BYTES).enumerate() {
-                hasher.update(piece.at + (index * CHUNK_BYTES) as u64, chunk);
-            }
-            write_sparse(target, piece.at, &data)?;
-            progress.advance(piece.at - done)?;
-            done = piece.at;
-        }
-        progress.advance(bytes.saturating_sub(done))?;
-        target.set_len(bytes).and_then(|()| target.sync_all()).map_err(ImageCopyError::Write)?;
-        Ok(hasher.finish(bytes))
-    }
+/// Writes and syncs the list of an image's pieces.
+pub fn write_list(backup: &Path, image: &str, pieces: &Pieces) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(backup.join(LISTS))?;
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(list_path(backup, image))?;
+    file.write_all(list_of(pieces).as_bytes())?;
+    file.sync_all()?;
+    durable::sync_directory(&backup.join(LISTS))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn read_list(backup: &Path, image: &str) -> io::Result<Pieces> {
+    let text = io::read_to_string(open_file(&list_path(backup, image), OFlags::RDONLY)?.take(MAX_LIST_BYTES))?;
+    Ok(text.lines().filter_map(ImagePiece::parse).map(|(piece, _)| (piece.at, piece)).collect())
+}
 
-    #[test]
-    fn an_image_is_read_in_place_across_pieces_and_holes_unless_a_piece_is_damaged() {
-        let directory = tempfile::tempdir().unwrap();
-        let paths = [(0, 1), (2, 3)].map(|(number, byte)| {
-            let data = vec![byte; PIECE_BYTES.try_into().unwrap()];
-            let path = directory.path().join(ImagePiece { at: number * PIECE_BYTES, hash: blake3::hash(&data) }.name());
-            fs::write(&path, data).unwrap();
-            path
-        });
-        let open = || PiecedImage::open(directory.path().to_owned(), 3 * PIECE_BYTES).unwrap();
-        let mut chunk = [9; 4];
-        for (at, expected) in [(PIECE_BYTES - 2, [1, 1, 0, 0]), (2 * PIECE_BYTES - 1, [0, 3, 3, 3])] {
-            open().read(at, &mut chunk).unwrap();
-            assert_eq!(chunk, expected);
+fn list_path(backup: &Path, image: &str) -> PathBuf {
+    backup.join(LISTS).join(image)
+}
+
+fn list_of(pieces: &Pieces) -> String {
+    pieces.values().map(|piece| piece.name() + "\n").collect()
+}
+
+/// Reads a disk piece by piece, at rising offsets.
+pub struct PieceSource<'a> {
+    disk: &'a mut dyn ReadableDisk,
+    buffer: Vec<u8>,
+    /// The disk has only zeros between the last piece that was asked for and this offset.
+    next_data: u64,
+    pub read_bytes: u64,
+}
+
+impl<'a> PieceSource<'a> {
+    pub fn new(disk: &'a mut dyn ReadableDisk) -> Self {
+        Self { disk, buffer: Vec::new(), next_data: 0, read_bytes: 0 }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.disk.bytes()
+    }
+
+    /// Returns the piece at offset `at`, unless it has only zeros. One that lies in a hole is not read.
+    pub fn read(&mut self, at: u64) -> io::Result<Option<&[u8]>> {
+        let length = length_at(at, self.bytes());
+        if self.next_data <= at {
+            self.next_data = self.disk.next_data(at);
         }
-        File::options().write(true).open(&paths[1]).unwrap().write_all_at(&[4], 4096).unwrap();
-        open().read(0, &mut chunk).unwrap();
-        assert!(open().read(2 * PIECE_BYTES, &mut chunk).unwrap_err().to_string().contains("checksum"));
+        if self.next_data >= at + length as u64 {
+            return Ok(None);
+        }
+
+        self.buffer.resize(length, 0);
+        self.disk.read(at, &mut self.buffer)?;
+        self.read_bytes += length as u64;
+        Ok((!self.buffer.chunks(CHUNK_BYTES).all(is_zero)).then_some(&self.buffer))
     }
 }

@@ -33,7 +33,7 @@ impl<'a> StoredImage<'a> {
         target: Option<&File>,
         progress: &VolumeProgress,
     ) -> Result<Option<Checksum>, OperationError> {
-        let pieces = pieces::list(&self.path).map_err(|error| self.unreadable(error))?;
+        let pieces = pieces::present(&self.path).map_err(|error| self.unreadable(error))?;
         if !pieces::is_complete(&pieces, self.backup.metadata, self.image) {
             return Err(self.damaged(INCOMPLETE));
         }
