@@ -84,8 +84,8 @@ in
           default = null;
           example = 800;
           description = ''
-            Bandwidth limit of a live migration from this host, in MiB/s. If null, it is 100, which leaves a part of a gigabit
-            link to the cluster and the guests.
+            Bandwidth limit of a live migration from this host, in MiB/s. If null, it is 85% of the slower host's physical
+            link, or 100 if the speed of either link is unknown.
           '';
         };
         compare_interval_hours = mkOption {
@@ -173,6 +173,8 @@ in
         ];
         # It finds QEMU's monitor on the command line.
         ProtectProc = "default";
+        # It looks up the route to a migration's other host. Without CAP_NET_ADMIN, it can change nothing through netlink.
+        RestrictAddressFamilies = confined.RestrictAddressFamilies ++ [ "AF_NETLINK" ];
         # An image may be a link to any file system.
         ProtectHome = false;
         # A private /tmp needs free disk space.

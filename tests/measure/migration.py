@@ -1,6 +1,6 @@
 """Measures live migrations against those of an identical guest that QEMU's monitor drives over plain TCP.
 
-The guests have 1 GiB of memory, of which 768 MiB hold data. Both sides have Blixard's default limits. The pause lasts
+The guests have 1 GiB of memory, of which 768 MiB hold data. Both sides are limited to 100 MiB/s. The pause lasts
 from QEMU's STOP event on the source until its RESUME event on the target. The total time includes the target's start.
 """
 

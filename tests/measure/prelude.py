@@ -9,7 +9,7 @@ servers = [alpha, beta, gamma]
 IDLE = {"microvm-run": "#!/bin/sh\nexec sleep infinity\n", "microvm-shutdown": "#!/bin/sh\nkill $MAINPID\n"}
 ROUND_TIMEOUT = 120
 MANAGED = "/var/lib/blixard/vms/cache-0"
-# A guest that is migrated by hand has this directory, this port, and Blixard's default limits.
+# A guest that is migrated by hand has this directory, this port, and the same limits as the one that Blixard migrates.
 UNMANAGED = "/run/by-hand"
 PORT = 4444
 LIMITS = {"downtime-limit": 100, "max-bandwidth": 100 << 20}
@@ -107,7 +107,7 @@ def migrate_by_cluster(instance, source, target):
     sender, began = monitor(source, directory), time.monotonic()
     with ThreadPoolExecutor() as pool:
         receiver = pool.submit(monitor, target, directory)
-        alpha.succeed(f"blixard vm move {instance} --to {target.name} --live --yes", timeout=ROUND_TIMEOUT)
+        alpha.succeed(f"blixard vm move {instance} --to {target.name} --live --bandwidth-mib 100 --yes", timeout=ROUND_TIMEOUT)
     total = time.monotonic() - began
     assert wait_for_no_migration([source, target], instance) is target
     return receiver.result().wait_for_event("RESUME") - sender.wait_for_event("STOP"), total

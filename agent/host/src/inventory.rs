@@ -12,6 +12,7 @@ use crate::files::space::Space;
 
 mod cpu;
 pub mod devices;
+pub mod link_speed;
 mod meminfo;
 pub mod persistence;
 mod usage;

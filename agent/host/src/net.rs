@@ -8,6 +8,8 @@ pub mod guests;
 pub mod host_addresses;
 pub mod link;
 pub mod macvtap;
+pub mod netlink;
+pub mod route;
 pub mod start;
 pub mod tap;
 pub mod user_networks;

@@ -2,7 +2,6 @@
 
 pub mod links;
 pub mod listeners;
-mod netlink;
 pub mod routes;
 pub mod routing_rules;
 

@@ -1,7 +1,7 @@
 //! A connection between two relays: framed messages over mutual TLS, without blocking.
 
 use std::io::{self, BufRead as _, Read as _, Write as _};
-use std::net::{TcpStream, ToSocketAddrs as _};
+use std::net::{IpAddr, TcpStream, ToSocketAddrs as _};
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -70,6 +70,11 @@ impl Channel {
         let certificate = certificate.ok_or_else(|| io::Error::other("the peer has no certificate"))?;
         let peer = pki::peer_of(certificate, identity.cluster, identity.epoch).map_err(io::Error::other)?;
         Ok((channel, peer))
+    }
+
+    /// Returns this host's address and the peer's.
+    pub fn addresses(&self) -> io::Result<(IpAddr, IpAddr)> {
+        Ok((self.socket.local_addr()?.ip(), self.socket.peer_addr()?.ip()))
     }
 
     pub fn protocol(&self) -> Option<&[u8]> {

@@ -50,8 +50,8 @@ pub struct RelaySettings {
     pub listen: SocketAddr,
     /// The limit of each resync, in MiB/s.
     pub bandwidth_mib: Option<NonZeroU32>,
-    /// The limit of a live migration, in MiB/s.
-    pub migration_bandwidth_mib: NonZeroU32,
+    /// The limit of a live migration, in MiB/s. Without one, it depends on the link between the two hosts.
+    pub migration_bandwidth_mib: Option<NonZeroU32>,
     /// The interval at which each copy is compared with its volumes.
     pub compare_interval: Option<Duration>,
     pub stall_timeout: Duration,

@@ -32,6 +32,7 @@ use crate::qemu::Activity;
 use crate::service::Shared;
 
 mod attachments;
+mod bandwidth;
 mod check;
 mod cpu_flags;
 mod digests;

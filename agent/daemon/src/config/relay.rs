@@ -10,8 +10,6 @@ use serde::Deserialize;
 use super::Config;
 
 const DEFAULT_PORT: NonZeroU16 = NonZeroU16::new(7424).expect("the port is not zero");
-/// This leaves a part of a gigabit link to the cluster and the guests.
-const DEFAULT_MIGRATION_BANDWIDTH_MIB: NonZeroU32 = NonZeroU32::new(100).expect("the limit is not zero");
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -21,8 +19,8 @@ pub struct RelayConfig {
     pub address: Option<IpAddr>,
     /// The limit of each background copy, in MiB/s.
     pub bandwidth_mib: Option<NonZeroU32>,
-    /// The limit of a live migration, in MiB/s.
-    pub migration_bandwidth_mib: NonZeroU32,
+    /// The limit of a live migration, in MiB/s. Default: a share of the link between the two hosts.
+    pub migration_bandwidth_mib: Option<NonZeroU32>,
     /// The interval at which each replica is compared with its volumes; 0 for never.
     pub compare_interval_hours: u32,
 }
@@ -39,7 +37,7 @@ impl Default for RelayConfig {
             port: DEFAULT_PORT,
             address: None,
             bandwidth_mib: None,
-            migration_bandwidth_mib: DEFAULT_MIGRATION_BANDWIDTH_MIB,
+            migration_bandwidth_mib: None,
             compare_interval_hours: 7 * 24,
         }
     }

@@ -57,7 +57,7 @@ pub fn is_unplugged(name: &str) -> bool {
 }
 
 /// An interface is its own uplink. Those of a bridge are the ports that lead neither to a VM nor to a container.
-fn uplinks(classes: &Path, name: &str) -> Vec<String> {
+pub(super) fn uplinks(classes: &Path, name: &str) -> Vec<String> {
     /// Those of Docker, Podman and LXC, and of systemd-nspawn.
     const CONTAINER_PREFIXES: [&str; 2] = ["veth", "vb-"];
     let links = classes.join("net");
@@ -96,11 +96,11 @@ pub fn time_writes(dir: &Path) -> io::Result<Vec<Duration>> {
     times
 }
 
-fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+pub(super) fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-fn value(device: &Path, name: &str) -> String {
+pub(super) fn value(device: &Path, name: &str) -> String {
     fs::read_to_string(device.join(name)).unwrap_or_default().trim().to_owned()
 }
 

@@ -5,14 +5,15 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
+use blixard_host::net::netlink;
 use blixard_model::manifest::{Protocol, PublishedPort};
 use blixard_model::service::ServiceDirectory;
 use netlink_packet_core::DefaultMessage;
 use procfs::{ProcResult, net};
 use rustix::net::netlink::SOCK_DIAG;
 
+use super::ephemeral_ports;
 use super::links::NetworkLinks;
-use super::{ephemeral_ports, netlink};
 
 /// The host's addresses on which each port has a listener. The unspecified address stands for all.
 pub type Listeners = BTreeMap<(Protocol, u16), BTreeSet<Ipv4Addr>>;

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
+use blixard_host::net::netlink;
 use ipnet::Ipv4Net;
 use netlink_packet_core::{DefaultMessage, parse_u32};
-
-use super::netlink;
 
 /// `struct fib_rule_hdr` for `AF_INET`.
 const REQUEST: [u8; 12] = [2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];

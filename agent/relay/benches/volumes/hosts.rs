@@ -67,7 +67,7 @@ pub fn run_relay(listen: SocketAddr) {
         owner,
         listen,
         bandwidth_mib: None,
-        migration_bandwidth_mib: NonZeroU32::MAX,
+        migration_bandwidth_mib: Some(NonZeroU32::MAX),
         compare_interval: None,
         stall_timeout: STALL_TIMEOUT,
         hypervisors,

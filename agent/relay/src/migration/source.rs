@@ -19,6 +19,7 @@ use blixard_sys::{boot_time, error_chain};
 use serde_json::json;
 
 use super::attachments::AttachedFiles;
+use super::bandwidth;
 use super::hardware::GuestHardware;
 use super::qemu::{self, Info, run_state};
 use super::stream::{Sender, lost, next_response, unexpected};
@@ -40,6 +41,7 @@ pub(super) struct TargetLink {
     clocks: (BootTime, BootTime),
     /// When the order arrived, which took a quorum.
     ordered_at: BootTime,
+    target_speed_mbit: Option<NonZeroU32>,
 }
 
 impl Migrator {
@@ -106,7 +108,7 @@ impl Migrator {
         }
 
         let link = link.insert(self.connect(order, ordered_at, *to, address, guest, &hardware)?);
-        let bandwidth_mib = bandwidth_mib.unwrap_or(self.settings().migration_bandwidth_mib);
+        let bandwidth_mib = self.bandwidth_limit(*bandwidth_mib, link);
         let Some(monitor) = self.stream(order, &mut link.channel, pid, *policy, bandwidth_mib)? else {
             return Ok(None);
         };
@@ -134,12 +136,23 @@ impl Migrator {
         channel.send(&hello, &serde_json::to_vec(hardware).map_err(failed)?);
         let deadline = Instant::now() + self.settings().stall_timeout;
         loop {
-            if let Some(now) = next_response(&mut channel)? {
-                return Ok(TargetLink { channel, clocks: (boot_time::now(), now), ordered_at });
+            if let Some((now, welcome)) = next_response(&mut channel)? {
+                let clocks = (boot_time::now(), now);
+                return Ok(TargetLink { channel, clocks, ordered_at, target_speed_mbit: welcome.link_speed_mbit });
             }
             let remaining = deadline.checked_duration_since(Instant::now());
             self.mailbox.wait([channel.poll_fd()], remaining.ok_or_else(|| lost(&io::ErrorKind::TimedOut.into()))?);
         }
+    }
+
+    /// Chooses the limit of a migration, and logs it with the speeds on which the default depends.
+    fn bandwidth_limit(&self, requested_mib: Option<NonZeroU32>, link: &TargetLink) -> NonZeroU32 {
+        let source_mbit = bandwidth::link_speed_mbit(&link.channel);
+        let target_mbit = link.target_speed_mbit;
+        let explicit_mib = requested_mib.or(self.settings().migration_bandwidth_mib);
+        let limit_mib = explicit_mib.unwrap_or_else(|| bandwidth::default_limit_mib(source_mbit, target_mbit));
+        tracing::info!(instance = %self.instance, limit_mib, source_mbit, target_mbit, "sending a guest");
+        limit_mib
     }
 
     /// Passes QEMU's stream on until it ends. Returns `None` if the order has changed before that.

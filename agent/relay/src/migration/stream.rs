@@ -8,7 +8,7 @@ use blixard_model::migration::MigrationFailure;
 use blixard_model::types::BootTime;
 use rustix::event::{PollFd, PollFlags};
 
-use super::wire::{MigrationMessage, MigrationResponse};
+use super::wire::{MigrationMessage, MigrationResponse, WelcomePayload};
 use super::{failed, failed_with, sanitise};
 use crate::channel::Channel;
 
@@ -55,13 +55,13 @@ impl<'a> Sender<'a> {
     }
 }
 
-/// Sends what is queued, and returns the target's time if its welcome has arrived.
-pub fn next_response(channel: &mut Channel) -> Result<Option<BootTime>, MigrationFailure> {
+/// Sends what is queued, and returns the content of the target's welcome if that has arrived.
+pub fn next_response(channel: &mut Channel) -> Result<Option<(BootTime, WelcomePayload)>, MigrationFailure> {
     // The reason why the target has closed the connection is more useful than the failure to send.
     let received = channel.receive();
     let flushed = channel.flush();
     match channel.next().map_err(|error| lost(&error))? {
-        Some((MigrationResponse::Welcome(now), _)) => Ok(Some(now)),
+        Some((MigrationResponse::Welcome(now), payload)) => Ok(Some((now, WelcomePayload::decode(payload)))),
         Some((MigrationResponse::Failed(MigrationFailure::Unsupported(why)), _)) => {
             Err(MigrationFailure::Unsupported(sanitise(&why)))
         }

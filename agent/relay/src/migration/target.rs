@@ -13,10 +13,11 @@ use blixard_model::types::{Attempt, BootTime, NodeId};
 use blixard_sys::{boot_time, error_chain};
 
 use super::attachments::AttachedFiles;
+use super::bandwidth;
 use super::hardware::{GuestHardware, check_cpu};
 use super::qemu::{self, Info, cpu_features, run_state};
 use super::stream::{self, lost, not_loaded};
-use super::wire::{GuestProfile, MigrationResponse};
+use super::wire::{GuestProfile, MigrationResponse, WelcomePayload};
 use super::{IncomingSource, Migrator, failed, socket_pair};
 use crate::channel::Channel;
 use crate::primary::arrival;
@@ -165,7 +166,8 @@ impl Migrator {
         own.set_write_timeout(Some(timeout)).map_err(failed)?;
         let mut monitor = self.monitor(pid)?;
         qemu::receive(&mut monitor, other).map_err(failed)?;
-        channel.send(&MigrationResponse::Welcome(boot_time::now()), &[]);
+        let payload = WelcomePayload { link_speed_mbit: bandwidth::link_speed_mbit(channel) };
+        channel.send(&MigrationResponse::Welcome(boot_time::now()), &payload.encode());
         channel.flush().map_err(|error| lost(&error))?;
 
         let (paused_at, attachments) = loop {

@@ -3,6 +3,7 @@
 //! The protocol's version is its ALPN name. A change that an older relay cannot decode needs a new name.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 
 use blixard_model::migration::MigrationFailure;
 use blixard_model::types::{Attempt, BootTime, InstanceId, StorePath};
@@ -30,10 +31,28 @@ pub struct MigrationHello {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum MigrationResponse {
-    /// The hypervisor is waiting for the stream. The time lets the source use the target's clock.
+    /// The hypervisor is waiting for the stream. The time lets the source use the target's clock. The payload is a
+    /// [`WelcomePayload`].
     Welcome(BootTime),
     /// The connection ends. This may arrive at any time.
     Failed(MigrationFailure),
+}
+
+/// What the target adds to its welcome. A relay of release 0.5.0 sends none, and ignores it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct WelcomePayload {
+    /// The speed of the target's physical link to the source, if it is known.
+    pub link_speed_mbit: Option<NonZeroU32>,
+}
+
+impl WelcomePayload {
+    pub fn encode(self) -> Vec<u8> {
+        postcard::to_vec(&self).expect("it is serialisable")
+    }
+
+    pub fn decode(payload: &[u8]) -> Self {
+        postcard::from_bytes(payload).unwrap_or_default()
+    }
 }
 
 /// The source's messages after [`MigrationResponse::Welcome`].
@@ -44,4 +63,16 @@ pub enum MigrationMessage {
     /// The source is on hold, and has paused its guest at this time of the target's clock. The payload has the files
     /// that belong to the guest.
     End(BootTime),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_welcome_has_the_speed_of_the_link_unless_it_is_from_the_previous_release() {
+        let payload = WelcomePayload { link_speed_mbit: NonZeroU32::new(25_000) };
+        assert_eq!(WelcomePayload::decode(&payload.encode()), payload);
+        assert_eq!(WelcomePayload::decode(&[]).link_speed_mbit, None);
+    }
 }

@@ -136,7 +136,7 @@ impl Host {
             owner: AccountIds { uid, gid, groups: Vec::new() },
             listen: self.address,
             bandwidth_mib: None,
-            migration_bandwidth_mib: std::num::NonZeroU32::MAX,
+            migration_bandwidth_mib: None,
             compare_interval: self.compare_interval,
             stall_timeout: self.stall_timeout,
             hypervisors: self.guest.clone(),

@@ -1,4 +1,4 @@
-//! Dumps of kernel tables over netlink, for the facts that `/proc` lacks.
+//! Reads kernel tables over netlink, for the facts that `/proc` lacks.
 //!
 //! `netlink-packet-core` encodes and splits the messages and their attributes. The callers read the one struct at the start of
 //! a message themselves: the libraries for those have thousands of lines and a macro crate, which every host would compile.
@@ -16,10 +16,25 @@ const DATAGRAM_BYTES: usize = 32 << 10;
 /// Messages begin at multiples of this.
 const ALIGNMENT: usize = 4;
 
-/// Returns the messages in the response to `request`.
+/// Returns all entries of the table that `request` names.
+///
+/// # Errors
+/// The kernel refuses the request, or this process may not use netlink.
 pub fn dump(protocol: Option<Protocol>, request: DefaultMessage) -> io::Result<Vec<DefaultMessage>> {
+    exchange(protocol, NLM_F_REQUEST | NLM_F_DUMP, request)
+}
+
+/// Returns the one entry that `request` selects.
+///
+/// # Errors
+/// As [`dump`].
+pub fn get(protocol: Option<Protocol>, request: DefaultMessage) -> io::Result<DefaultMessage> {
+    exchange(protocol, NLM_F_REQUEST, request)?.pop().ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
+fn exchange(protocol: Option<Protocol>, flags: u16, request: DefaultMessage) -> io::Result<Vec<DefaultMessage>> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
-    let header = NetlinkHeader::new(NLM_F_REQUEST | NLM_F_DUMP, 0, 0);
+    let header = NetlinkHeader::new(flags, 0, 0);
     let mut encoded = Vec::new();
     NetlinkMessage::new(header, request.into()).emit(&mut encoded).map_err(io::Error::other)?;
     send(&socket, &encoded, SendFlags::empty())?;
@@ -35,6 +50,8 @@ pub fn dump(protocol: Option<Protocol>, request: DefaultMessage) -> io::Result<V
             let message = NetlinkMessage::deserialize(rest).map_err(io::Error::other)?;
             rest = rest.get((message.header.length as usize).next_multiple_of(ALIGNMENT)..).unwrap_or_default();
             match message.payload {
+                // Only a dump has a message that marks its end.
+                NetlinkPayload::InnerMessage(message) if flags & NLM_F_DUMP == 0 => return Ok(vec![message]),
                 NetlinkPayload::InnerMessage(message) => messages.push(message),
                 NetlinkPayload::Error(error) => return Err(error.to_io()),
                 NetlinkPayload::Done(done) => match done.code {
