@@ -27,6 +27,7 @@ use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 
 pub mod handlers;
+mod long_poll;
 pub mod middleware;
 mod service;
 pub mod view;
@@ -111,6 +112,9 @@ pub struct ApiService {
     volume_jobs_changed: Arc<Notify>,
     /// The ids of this host's jobs that a status may show as unfinished.
     reported_jobs: watch::Sender<BTreeSet<String>>,
+    /// Notified when the record of a volume job is written. Unset until a client waits for a job.
+    job_records: Arc<OnceLock<watch::Receiver<()>>>,
+    held_requests: long_poll::HeldRequests,
     limiter: concurrency::RequestLimiter,
     examining: Arc<Semaphore>,
     survival: SurvivalCache,
@@ -134,6 +138,8 @@ impl ApiService {
             host_reports: watch::Sender::default(),
             volume_jobs_changed: Arc::default(),
             reported_jobs: watch::Sender::default(),
+            job_records: Arc::default(),
+            held_requests: long_poll::HeldRequests::default(),
             limiter: concurrency::RequestLimiter::default(),
             examining: Arc::new(Semaphore::new(local_facts::MAX_EXAMINATIONS)),
             survival: SurvivalCache::default(),

@@ -10,6 +10,7 @@
 //! A job that is running according to its record, but is not locked, was killed. The agent then starts its unit again,
 //! which cleans up. Neither a closed terminal nor an agent restart affects a job.
 
+pub(crate) mod changes;
 mod events;
 pub(crate) mod failed_backups;
 pub mod host;

@@ -1218,6 +1218,11 @@ pub struct VolumeJobRef {
     pub host: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub id: ::prost::alloc::string::String,
+    /// Only for ListVolumeJobs with an id: how long the agent may wait for the job to finish before it responds. It waits at
+    /// most two seconds, and not at all while many other requests wait.
+    #[prost(uint32, tag = "3")]
+    #[serde(skip)]
+    pub wait_ms: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StartVolumeJobRequest {
@@ -1690,6 +1695,13 @@ pub struct ListTasksRequest {
     /// Return at most this many tasks, the newest. 0 for all.
     #[prost(uint32, tag = "3")]
     pub newest: u32,
+    /// If `task` is an ID: how long the agent may wait for that task to finish before it responds. It waits at most two
+    /// seconds, and not at all while many other requests wait.
+    #[prost(uint32, tag = "4")]
+    pub wait_ms: u32,
+    /// Whether that wait also ends once the task is running.
+    #[prost(bool, tag = "5")]
+    pub until_running: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListTasksReply {

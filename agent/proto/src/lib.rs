@@ -3,6 +3,7 @@
 pub mod api;
 pub mod client;
 pub mod compat;
+pub mod long_poll;
 pub mod problem;
 pub mod rpc;
 pub mod state;

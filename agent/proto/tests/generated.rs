@@ -56,7 +56,7 @@ const SHOWN: [&str; 43] = [
 ];
 
 /// Fields that the web UI does not show. They would make up a quarter of its initial status.
-const UNSHOWN: [&str; 10] = [
+const UNSHOWN: [&str; 11] = [
     "Instance.about_to_be_placed",
     "Instance.exited_before_loss",
     "Instance.failover",
@@ -66,6 +66,7 @@ const UNSHOWN: [&str; 10] = [
     "Instance.replica",
     "Node.awaited_routes",
     "Node.broken_tunnels",
+    "VolumeJobRef.wait_ms",
     "Worker.hypervisors",
 ];
 

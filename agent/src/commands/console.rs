@@ -155,7 +155,7 @@ pub async fn open(
             let rest = rest.map(|data| proto::AttachRequest { data, ..<_>::default() });
             client.attach(tokio_stream::once(first).chain(rest)).await?
         }
-        StreamTarget::Copy(proto::VolumeJobRef { host, id }) => {
+        StreamTarget::Copy(proto::VolumeJobRef { host, id, .. }) => {
             let first = proto::AttachTrialRequest { host: host.clone(), id: id.clone(), data: Vec::new(), port };
             let rest = rest.map(|data| proto::AttachTrialRequest { data, ..<_>::default() });
             client.attach_trial(tokio_stream::once(first).chain(rest)).await?

@@ -56,7 +56,11 @@ pub async fn ssh(args: &SshArgs) -> CliResult {
 /// Connects standard input and output to a TCP port of a guest.
 pub async fn proxy(args: &ProxyArgs) -> CliResult {
     let mut client = connect(&args.socket.socket).await.map_err(CliError::Connect)?;
-    let job = args.copy.first_chunk().map(|[host, id]| proto::VolumeJobRef { host: host.clone(), id: id.clone() });
+    let job = args.copy.first_chunk().map(|[host, id]| proto::VolumeJobRef {
+        host: host.clone(),
+        id: id.clone(),
+        wait_ms: 0,
+    });
     let guest = job.as_ref().map_or(StreamTarget::Instance(&args.instance), StreamTarget::Copy);
     let (input, mut output) = open(&mut client, guest, args.port).await.map_err(CliError::Rpc)?;
     let mut keys = read_keys();

@@ -230,9 +230,15 @@ async fn find(client: &mut Client, wanted: &str) -> Result<proto::Task, CliError
 
 async fn find_with(client: &mut Client, wanted: &str, freshness: proto::Freshness) -> Result<proto::Task, CliError> {
     let id = wanted.parse::<TaskId>().map_or_else(|_| wanted.to_owned(), |id| id.to_string());
-    let request = proto::ListTasksRequest { freshness: freshness.into(), task: id, newest: 1 };
+    let request = proto::ListTasksRequest { freshness: freshness.into(), task: id, newest: 1, ..<_>::default() };
+    request_one(client, request).await
+}
+
+/// Sends a request that selects one task, and returns that task.
+async fn request_one(client: &mut Client, request: proto::ListTasksRequest) -> Result<proto::Task, CliError> {
+    let name = request.task.clone();
     let mut tasks = client.list_tasks(request).await.map_err(CliError::Rpc)?.into_inner().tasks;
-    tasks.pop().ok_or_else(|| CliError::Unknown { kind: "task", name: wanted.to_owned() })
+    tasks.pop().ok_or_else(|| CliError::Unknown { kind: "task", name })
 }
 
 /// Waits for a task and returns its exit status. With `--json`, also prints the task.

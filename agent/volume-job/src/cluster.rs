@@ -11,6 +11,7 @@ use blixard_host::volumes::progress::VolumeProgress;
 use blixard_model::types::{ClusterId, InstanceId, Level, NodeName};
 use blixard_proto::api::{self as proto, Freshness};
 use blixard_proto::client::{ApiConnection, Client, Interceptor, connect_local, new_client};
+use blixard_proto::long_poll::PollPacer;
 use blixard_proto::problem::Subject;
 use blixard_proto::state::VolumeState;
 use tokio::runtime::Handle;
@@ -203,10 +204,11 @@ impl BlockingClient {
         mut job: proto::VolumeJob,
         progress: &VolumeProgress,
     ) -> Result<proto::VolumeJob, JobError> {
+        let mut pacer = PollPacer::default();
         while !job.is_finished() {
             progress.check().map_err(OperationError::from)?;
-            thread::sleep(POLL_INTERVAL);
-            job = self.job(&proto::VolumeJobRef { host: job.host, id: job.id })?;
+            thread::sleep(pacer.next_delay(Instant::now()));
+            job = self.job(&job.long_poll())?;
         }
         Ok(job)
     }

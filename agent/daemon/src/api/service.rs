@@ -373,6 +373,7 @@ impl proto::api_server::Api for ApiService {
         let request = request.into_inner();
         check_size(limits::NAME, "task", request.task.len())?;
         self.await_fresh(request.freshness()).await?;
+        self.wait_for_task(&request).await?;
         Ok(Response::new(self.read(|state, _| view::tasks(state, &request))?))
     }
 
@@ -594,7 +595,7 @@ impl proto::api_server::Api for ApiService {
         &self,
         request: Request<proto::VolumeJobRef>,
     ) -> Result<Response<proto::ListVolumeJobsReply>, Status> {
-        Ok(Response::new(proto::ListVolumeJobsReply { jobs: self.list_jobs(&request.get_ref().id).await? }))
+        Ok(Response::new(proto::ListVolumeJobsReply { jobs: self.list_jobs(request.get_ref()).await? }))
     }
 
     async fn cancel_volume_job(

@@ -158,7 +158,7 @@ async fn perform(api: AuthenticatedApi, action: WebAction) -> Result<ActionReply
             volumes::start(&api, point.job(VolumeOperation::DeleteSnapshot)).await.map(drop)
         }
         WebAction::CancelJob { host, id } => {
-            api.client().cancel_volume_job(proto::VolumeJobRef { host, id }).await.map(drop)
+            api.client().cancel_volume_job(proto::VolumeJobRef { host, id, wait_ms: 0 }).await.map(drop)
         }
         WebAction::CancelTask { task } => api.client().cancel_task(proto::CancelTaskRequest { task }).await.map(drop),
     }?;

@@ -100,8 +100,7 @@ async fn history(
 }
 
 pub(super) async fn tasks(Extension(api): Extension<AuthenticatedApi>) -> Result<Json<Vec<proto::Task>>, WebError> {
-    let request =
-        proto::ListTasksRequest { freshness: Freshness::Stale.into(), task: String::new(), newest: MAX_TASKS };
+    let request = proto::ListTasksRequest { freshness: Freshness::Stale.into(), newest: MAX_TASKS, ..<_>::default() };
     Ok(Json(api.client().list_tasks(request).await?.into_inner().tasks))
 }
 

@@ -1,6 +1,6 @@
 //! The web UI's backups, snapshots and volume jobs. Each is a volume job of the user, as with the CLI.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::extract::{Path, Query};
 use axum::{Extension, Json};
@@ -8,6 +8,7 @@ use blixard_host::volumes::backup_history::TargetKind;
 use blixard_model::types::InstanceId;
 use blixard_proto::api::{self as proto, OperationPlan};
 use blixard_proto::client::is_unsupported_job;
+use blixard_proto::long_poll::PollPacer;
 use blixard_proto::state::{JobState, LeaseState, VolumeOperation};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -19,9 +20,8 @@ use crate::volume_jobs::JobId;
 use crate::volume_jobs::host::substitute;
 use crate::volume_jobs::plan::{add_step, planning};
 
-/// Timeout for a listing or a plan, and the interval at which its job is polled.
+/// Timeout for a listing or a plan.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The backups in one target, or the snapshots if the target is empty.
 #[derive(Serialize, Default)]
@@ -95,10 +95,10 @@ pub(super) async fn start(api: &AuthenticatedApi, spec: proto::VolumeJobSpec) ->
 /// Waits for a job that only reads, and returns it if it has succeeded.
 async fn finish(api: &AuthenticatedApi, mut job: proto::VolumeJob) -> Result<proto::VolumeJob, Status> {
     let polling = async {
+        let mut pacer = PollPacer::default();
         while !job.is_finished() {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let request = proto::VolumeJobRef { host: job.host.clone(), id: job.id.clone() };
-            job = api.client().list_volume_jobs(request).await?.into_inner().jobs.pop().unwrap_or_default();
+            tokio::time::sleep(pacer.next_delay(Instant::now())).await;
+            job = api.client().list_volume_jobs(job.long_poll()).await?.into_inner().jobs.pop().unwrap_or_default();
         }
         Ok::<_, Status>(())
     };
@@ -161,7 +161,7 @@ pub(super) async fn restore_points(
 pub(super) async fn jobs(Extension(api): Extension<AuthenticatedApi>) -> Result<Json<JobListing>, WebError> {
     let list = |host| {
         let mut client = api.client();
-        async move { client.list_volume_jobs(proto::VolumeJobRef { host, id: String::new() }).await }
+        async move { client.list_volume_jobs(proto::VolumeJobRef { host, id: String::new(), wait_ms: 0 }).await }
     };
     let responses = hosts::call_all(&api, list).await?;
     let mut jobs: Vec<_> = responses.replies.into_iter().flat_map(|(_, reply)| reply.jobs).collect();

@@ -6,18 +6,19 @@ use std::time::{Duration, Instant};
 
 use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
+use blixard_proto::long_poll::{PollPacer, WAIT_MS};
 use blixard_proto::state::TaskState;
 
-use super::find;
 use super::output::{self, LostOutput, Streamed};
+use super::{find, request_one};
 use crate::client::Client;
 use crate::client::follow::{BROKEN_PIPE, stdout_closed};
 use crate::error::{CliError, CliResult};
 
 /// The exit status for a task that has none, and for a successful task whose output is incomplete.
 const NO_STATUS: u8 = 125;
-/// Interval between polls while waiting for a task.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The delay after a failed request.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// How long requests are retried while an agent is unreachable or the cluster has no leader.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -37,16 +38,25 @@ impl FailureStreak {
         if !is_transient || self.since.get_or_insert_with(Instant::now).elapsed() >= OUTAGE_TIMEOUT {
             return Err(error);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(RETRY_DELAY).await;
         Ok(())
     }
 }
 
-/// Like [`find`], and retries during an outage.
-pub async fn find_with_retry(client: &mut Client, name: &str) -> Result<proto::Task, CliError> {
+/// Returns the task with this ID, and retries during an outage.
+pub async fn find_with_retry(client: &mut Client, id: &str) -> Result<proto::Task, CliError> {
+    request_with_retry(client, &request_for(id)).await
+}
+
+fn request_for(id: &str) -> proto::ListTasksRequest {
+    let freshness = proto::Freshness::Linearizable.into();
+    proto::ListTasksRequest { freshness, task: id.to_owned(), newest: 1, ..<_>::default() }
+}
+
+async fn request_with_retry(client: &mut Client, request: &proto::ListTasksRequest) -> Result<proto::Task, CliError> {
     let mut outage = FailureStreak::default();
     loop {
-        match find(client, name).await {
+        match request_one(client, request.clone()).await {
             Err(error) => outage.pause(error).await?,
             found => return found,
         }
@@ -61,9 +71,13 @@ enum Until {
 
 /// Waits until a task has got as far as `until`. While it is pending, prints each new reason once.
 async fn wait_for(client: &mut Client, name: &str, until: Until) -> Result<proto::Task, CliError> {
+    let request =
+        proto::ListTasksRequest { wait_ms: WAIT_MS, until_running: until == Until::Running, ..request_for(name) };
+    let mut pacer = PollPacer::default();
     let mut last_reason = String::new();
     loop {
-        let task = find_with_retry(client, name).await?;
+        tokio::time::sleep(pacer.next_delay(Instant::now())).await;
+        let task = request_with_retry(client, &request).await?;
         if !task.exit.is_empty() || (until == Until::Running && task.state() == Some(TaskState::Running)) {
             return Ok(task);
         }
@@ -72,7 +86,6 @@ async fn wait_for(client: &mut Client, name: &str, until: Until) -> Result<proto
             eprintln!("{name} is pending: {}", escape(&task.reason));
             last_reason = task.reason;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

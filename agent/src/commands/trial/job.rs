@@ -94,7 +94,7 @@ impl<'a> TrialJob<'a> {
     }
 
     pub fn reference(&self) -> proto::VolumeJobRef {
-        proto::VolumeJobRef { host: self.job.host.clone(), id: self.job.id.clone() }
+        proto::VolumeJobRef { host: self.job.host.clone(), id: self.job.id.clone(), wait_ms: 0 }
     }
 
     /// Describes what the job is doing.
@@ -107,13 +107,13 @@ impl<'a> TrialJob<'a> {
 
     /// Updates the state, and keeps the copy alive.
     pub async fn renew(&mut self) {
-        let proto::VolumeJobRef { host, id } = self.reference();
+        let proto::VolumeJobRef { host, id, .. } = self.reference();
         self.send(proto::RenewTrialRequest { host, id, end: false }).await;
     }
 
     /// Ends the job unless it has ended, and waits for that.
     pub async fn end(&mut self) {
-        let proto::VolumeJobRef { host, id } = self.reference();
+        let proto::VolumeJobRef { host, id, .. } = self.reference();
         let request = proto::RenewTrialRequest { host, id, end: true };
         let began = Instant::now();
         while !self.job.is_finished() && began.elapsed() < END_TIMEOUT {

@@ -20,7 +20,7 @@ async fn all_jobs(client: &mut Client) -> Result<Vec<proto::VolumeJob>, CliError
     let ask = |host: &proto::Node| {
         let mut client = client.clone();
         let is_alive = host.alive;
-        let request = proto::VolumeJobRef { host: host.name.clone(), id: String::new() };
+        let request = proto::VolumeJobRef { host: host.name.clone(), id: String::new(), wait_ms: 0 };
         async move { if is_alive { client.list_volume_jobs(request).await.ok() } else { None } }
     };
     let mut jobs = Vec::new();
@@ -46,7 +46,7 @@ pub async fn cancel(id: &JobId, wait: WaitOnRequest, options: &WriteOptions) -> 
     let mut job = found.ok_or_else(|| CliError::UnknownJob { id: id.as_str().to_owned() })?;
     let id = id.as_str();
     client
-        .cancel_volume_job(proto::VolumeJobRef { host: job.host.clone(), id: id.to_owned() })
+        .cancel_volume_job(proto::VolumeJobRef { host: job.host.clone(), id: id.to_owned(), wait_ms: 0 })
         .await
         .map_err(CliError::Rpc)?;
     if wait.waits() {

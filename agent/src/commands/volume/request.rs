@@ -11,6 +11,7 @@ use blixard_daemon::volume_jobs::host::substitute;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_model::types::{InstanceId, NodeName};
 use blixard_proto::api::{self as proto, Freshness};
+use blixard_proto::long_poll::PollPacer;
 use blixard_proto::problem::ProblemCode;
 use blixard_proto::state::{JobState, LeaseState, VolumeOperation, VolumeState};
 use blixard_sys::ErrorText;
@@ -19,7 +20,7 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 
 use super::list_volumes;
-use super::meter::{Meter, REFRESH_INTERVAL, interrupted, run_job};
+use super::meter::{Meter, interrupted, run_job};
 use crate::client::lookup::status_at;
 use crate::client::{Client, HEADERS, connect};
 use crate::error::code::ErrorCode;
@@ -349,7 +350,7 @@ pub fn only(mut requests: Vec<VolumeJobRequest>, name: &str) -> Result<VolumeJob
 pub async fn follow(job: &mut proto::VolumeJob, options: &WriteOptions) {
     loop {
         poll_until_finished(job, options).await;
-        let Some(proto::VolumeJobRef { host, id }) = job.successor.take() else { return };
+        let Some(proto::VolumeJobRef { host, id, .. }) = job.successor.take() else { return };
         write_err(&format!("{}\n", plain(&job.message)));
         let state = JobState::Queued.to_string();
         *job = proto::VolumeJob { host, id, state, spec: job.spec.take(), ..<_>::default() };
@@ -358,7 +359,7 @@ pub async fn follow(job: &mut proto::VolumeJob, options: &WriteOptions) {
 
 /// Polls a job until it has finished, or its outcome cannot be learned.
 async fn poll_until_finished(job: &mut proto::VolumeJob, options: &WriteOptions) {
-    let request = proto::VolumeJobRef { host: job.host.clone(), id: job.id.clone() };
+    let request = job.long_poll();
     let poll = async || {
         let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
         Ok::<_, CliError>(client.list_volume_jobs(request.clone()).await.map_err(CliError::Rpc)?.into_inner().jobs)
@@ -367,7 +368,9 @@ async fn poll_until_finished(job: &mut proto::VolumeJob, options: &WriteOptions)
     let mut meter = Meter::default();
     let mut last_seen = Instant::now();
     let mut printed = String::new();
+    let mut pacer = PollPacer::default();
     while !job.is_finished() {
+        tokio::time::sleep(pacer.next_delay(Instant::now())).await;
         match poll().await {
             Ok(mut polled) => {
                 *job = polled.pop().unwrap_or_default();
@@ -389,7 +392,6 @@ async fn poll_until_finished(job: &mut proto::VolumeJob, options: &WriteOptions)
 
         if !job.is_finished() {
             meter.show(&active_job(job));
-            tokio::time::sleep(REFRESH_INTERVAL).await;
         }
     }
 }

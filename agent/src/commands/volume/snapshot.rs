@@ -124,6 +124,7 @@ pub async fn undo_update(
     let reference = |request: &VolumeJobRequest| proto::VolumeJobRef {
         host: request.host.clone(),
         id: request.id.as_str().to_owned(),
+        wait_ms: 0,
     };
     let all: Vec<_> = requests.iter().map(reference).collect();
     for request in &mut requests {

@@ -139,7 +139,7 @@ impl VolumeJobRun {
             return Err(JobError::Moved { instance, node: host });
         }
         match self.cluster.start_job(&host, successor(&self.spec, self.keep(), self.config.backups.keep)) {
-            Ok(job) => Ok(proto::VolumeJobRef { host, id: job.id }),
+            Ok(job) => Ok(proto::VolumeJobRef { host, id: job.id, wait_ms: 0 }),
             Err(error) => Err(JobError::NotHandedOver { instance, host, reason: ErrorText::of(&error).message }),
         }
     }
@@ -149,7 +149,7 @@ impl VolumeJobRun {
     fn repeat_on_new_host(&self) -> Option<String> {
         let overview = self.cluster.overview().ok()?;
         let shown = overview.instance(&self.instance).filter(|shown| self.is_elsewhere(shown))?;
-        let proto::VolumeJobRef { host, id } = self.hand_over(shown.volumes_host.clone()).ok()?;
+        let proto::VolumeJobRef { host, id, .. } = self.hand_over(shown.volumes_host.clone()).ok()?;
         Some(format!("the volumes have moved to {host}, where job {id} backs them up again"))
     }
 }

@@ -56,7 +56,7 @@ fn a_damaged_backup_fails_a_verification_but_not_a_listing() {
 
 #[test]
 fn a_backup_that_was_handed_over_is_cancelled_and_names_its_successor() {
-    let successor = proto::VolumeJobRef { host: "beta".to_owned(), id: "0123abcd".to_owned() };
+    let successor = proto::VolumeJobRef { host: "beta".to_owned(), id: "0123abcd".to_owned(), wait_ms: 0 };
     let error = JobError::HandedOver { instance: "db-0".parse().unwrap(), job: successor.clone() };
 
     let job = finished(running(VolumeOperation::Backup), Err(error));

@@ -34,7 +34,9 @@ impl ApiService {
         let offset = request.offset;
         let files = self.instances()?.task_files();
         let started = Instant::now();
+        let mut changes = self.handle()?.assignments();
         loop {
+            changes.mark_unchanged();
             let is_active = self.read(|state, own| state.tasks_on(own.node).any(|placed| placed == task))?;
             let files = files.clone();
             let reply = self.runtime.spawn_blocking(move || read(&files, task, offset, is_active)).await;
@@ -45,7 +47,12 @@ impl ApiService {
             if !is_empty || !request.wait || started.elapsed() >= WAIT_TIMEOUT {
                 return Ok(reply);
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+
+            // The end of the task changes this host's assignments, so the end of its output does not wait for a poll.
+            tokio::select! {
+                Ok(()) = changes.changed() => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Handles task submissions from users and schedules.
+//! Handles task submissions from users and schedules, and waits for tasks.
 
-use blixard_model::command::{Command, CommandResponse, Reply, ScheduledRun, TaskOptions, TaskSpec};
-use blixard_model::types::{Resources, Timestamp};
+use blixard_model::command::{Command, CommandResponse, Reply, ScheduledRun, TaskOptions, TaskPhase, TaskSpec};
+use blixard_model::types::{Resources, TaskId, Timestamp};
 use blixard_proto::api as proto;
 use tonic::Status;
 
@@ -15,6 +15,22 @@ impl ApiService {
             Reply::Task(id) => Ok(proto::RunTaskReply { task: id.to_string(), index }),
             reply => Err(Status::internal(format!("unexpected response: {reply:?}"))),
         }
+    }
+
+    /// Holds a request that waits for one task, until that task has got far enough or is gone.
+    pub(crate) async fn wait_for_task(&self, request: &proto::ListTasksRequest) -> Result<(), Status> {
+        let Ok(id) = request.task.parse::<TaskId>() else { return Ok(()) };
+        if request.wait_ms == 0 {
+            return Ok(());
+        }
+
+        let is_awaited = |phase: Option<TaskPhase>| match phase {
+            None => false,
+            Some(TaskPhase::Running) => request.until_running,
+            Some(TaskPhase::Ended(_)) => true,
+        };
+        let is_done = || self.read(|state, _| state.tasks().get(&id).is_none_or(|task| is_awaited(task.phase)));
+        self.held_requests.hold(request.wait_ms, self.handle()?.changes(), is_done).await
     }
 }
 

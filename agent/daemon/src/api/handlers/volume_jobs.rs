@@ -19,7 +19,7 @@ use crate::api::middleware::scope::VmScope;
 use crate::api::middleware::{audit, permissions};
 use crate::api::{ApiService, check_size, parse};
 use crate::config::Backups;
-use crate::volume_jobs::{JobDir, JobId, JobRecord, StopRequest};
+use crate::volume_jobs::{JobDir, JobId, JobRecord, StopRequest, changes};
 
 /// Maximum number of unfinished jobs on a host.
 const MAX_ACTIVE_JOBS: usize = 1000;
@@ -79,15 +79,22 @@ impl ApiService {
         Ok(record.job)
     }
 
-    /// Returns the job with this id, or all jobs if it is empty.
-    pub(crate) async fn list_jobs(&self, id: &str) -> Result<Vec<proto::VolumeJob>, Status> {
+    /// Returns the job with the request's id, or all jobs if that is empty.
+    pub(crate) async fn list_jobs(&self, request: &proto::VolumeJobRef) -> Result<Vec<proto::VolumeJob>, Status> {
         let (jobs, _) = self.instances()?.volume_jobs();
-        if id.is_empty() {
+        if request.id.is_empty() {
             let scope = VmScope::current();
             let all = jobs.all().into_iter().map(|job| job.record.job);
             return Ok(all.filter(|job| !job.is_listing() && scope.has_job(job)).collect());
         }
-        let job = find(&jobs, &parse_id(id)?)?;
+
+        let id = parse_id(&request.id)?;
+        let mut job = find(&jobs, &id)?;
+        if request.wait_ms > 0 && !job.is_finished() {
+            let records = self.job_records.get_or_init(|| changes::subscribe(&jobs)).clone();
+            self.held_requests.hold(request.wait_ms, records, || Ok(find(&jobs, &id)?.is_finished())).await?;
+            job = find(&jobs, &id)?;
+        }
         self.withdraw_if_finished(&job).await;
         Ok(vec![job])
     }
