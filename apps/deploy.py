@@ -19,6 +19,7 @@ import declared
 from agent_json import Status
 from changes import changed_entries, planned_instances, show_changes
 from checkout import COMMIT_ID
+from copying import copy_to_hosts
 from evaluation import Flake, build_systems
 from facts import is_of_another_machine
 from history import read_current, read_history, record_author
@@ -37,7 +38,7 @@ from preview import (
     warn_of_unlisted,
 )
 from rehearsal import rehearse
-from remote import COPY_HINT, Failure, Host, Unreachable, read_hosts, run_app, script_file, shared_connections
+from remote import Failure, Host, Unreachable, read_hosts, run_app, script_file, shared_connections
 from rollbacks import ask_about_repeats, rolled_back, show_ended_rollbacks
 from switch import cancel_reboot, switch
 from vm_deployment import deploy_vms
@@ -167,14 +168,13 @@ def deploy(hosts: list[Host], flake: Flake, locks: Locks, arguments: argparse.Na
 
 
 def copy_systems(systems: dict[Host, str], *, is_dry_run: bool) -> None:
-    # A host needs the new runners as soon as the first one has switched.
-    for host, system in systems.items():
-        host.say("copying its system")
-        # A dry run has no lock, so it would replace the root of a running deployment.
-        if not is_dry_run:
+    # A dry run has no lock, so it would replace the root of a running deployment.
+    if not is_dry_run:
+        for host, system in systems.items():
             host.run("add a GC root", f"mkdir -p {Path(GC_ROOT).parent}; ln -sfn {shlex.quote(system)} {GC_ROOT}")
-        uncopied = Failure(f"{host.name}: cannot copy its system; no host was switched", COPY_HINT)
-        host.receive([system], uncopied)
+
+    # A host needs the new runners as soon as the first one has switched.
+    copy_to_hosts({host: [system] for host, system in systems.items()}, "its system", "no host was switched")
 
 
 def members_first(systems: dict[Host, str], status: Status) -> dict[Host, str]:

@@ -1,6 +1,6 @@
 """The fields that the apps read of `nix COMMAND --json`."""
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 
 class LockedFlake(TypedDict, total=False):
@@ -22,3 +22,14 @@ class BuildResult(TypedDict):
 
     drvPath: str
     outputs: dict[str, str]
+
+
+class PathInfo(TypedDict):
+    """One store path in the output of `nix path-info`."""
+
+    narHash: str
+    narSize: int
+    references: list[str]
+    deriver: NotRequired[str | None]
+    ca: NotRequired[str | None]
+    signatures: NotRequired[list[str]]

@@ -4,11 +4,13 @@ import contextlib
 import ipaddress
 import itertools
 import json
+import os
 import re
 import shlex
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,6 +20,7 @@ SSH_ERROR = 255
 NIX_FEATURES = ["--extra-experimental-features", "nix-command flakes"]
 COPY_HINT = "check its free disk space, and that its login scripts print nothing without a terminal"
 OUTPUT_MARK = "@@blixard-output@@"
+OUTPUT_LOCK = threading.Lock()
 # These are read at once, because `nix run` has no GC root for this directory.
 SOURCES = {path.name: path.read_text() for path in Path(__file__).parent.iterdir() if path.suffix in (".nix", ".sh")}
 
@@ -116,7 +119,17 @@ class Host:
     def receive(self, paths: list[str], failure: Failure, source: "Host | None" = None) -> None:
         """Copies store paths to the host, with their closures, from the workstation or through it from another host."""
         origin = ["--from", source.store] if source else []
-        nix(failure, "copy", "--substitute-on-destination", "--no-check-sigs", *origin, "--to", self.store, *paths)
+        command = ["nix", "copy", "--substitute-on-destination", "--no-check-sigs", *origin, "--to", self.store, *paths]
+        # Nix uses these options for both hosts, so it would reach the source through this host's shared connection.
+        options = [] if source else self.ssh_options
+        environment = os.environ | {"NIX_SSHOPTS": " ".join([os.environ.get("NIX_SSHOPTS", ""), *options])}
+
+        with subprocess.Popen([*command, *NIX_FEATURES], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+                              stderr=subprocess.STDOUT, env=environment, errors="replace") as copy:
+            for line in copy.stdout or []:
+                self.say(line.rstrip())
+        if copy.returncode:
+            raise failure
 
     def log_out(self) -> None:
         """Closes the shared connection, so that the next command is a new login."""
@@ -126,7 +139,8 @@ class Host:
             self.control_path.unlink(missing_ok=True)
 
     def say(self, text: str) -> None:
-        print(printable(f"{self.name}: {text}"), flush=True)
+        with OUTPUT_LOCK:
+            print(printable(f"{self.name}: {text}"), flush=True)
 
 
 @contextlib.contextmanager

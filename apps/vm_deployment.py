@@ -13,6 +13,7 @@ import declared
 from agent_json import Plan
 from amendment import FULL_DEPLOYMENT, NeedsFullDeployment, amend, runners_of
 from changes import changed_entries, planned_instances, show_changes
+from copying import copy_to_hosts
 from declared import MANIFEST, read_json, read_manifest
 from evaluation import Flake, build_parts, without_contexts
 from history import History, Release, read_current, read_history, record_author
@@ -53,9 +54,9 @@ def deploy_vms(hosts: list[Host], flake: Flake, locks: Locks, arguments: argpars
 
     amended = {name: vm for name, vm in new["vms"].items() if vm != system_manifest["vms"].get(name)}
     named = {name: new["vms"][name] for name in names}
-    manifests = {}
+    manifests = {host: stage(host, new, amended | named, is_dry_run=arguments.dry_run) for host in hosts}
+    copy_built_runners(hosts, amended | named, built)
     for host in hosts:
-        manifests[host] = stage(host, new, amended | named, built, is_dry_run=arguments.dry_run)
         copy_missed_runners(host, hosts, {name: vm for name, vm in amended.items() if name not in names}, history)
 
     # Only a host with the new runners can tell whether a guest must restart.
@@ -137,6 +138,15 @@ def runnable(host: Host, vms: Vms) -> Vms:
     return {name: vm for name, vm in vms.items() if not host.is_witness and vm.get("host") in (None, host.name)}
 
 
+def copy_built_runners(hosts: list[Host], vms: Vms, built: list[str]) -> None:
+    """Gives each host the built runners that it needs for these VMs."""
+    paths = {}
+    for host in hosts:
+        if runners := [runner for runner in runners_of(runnable(host, vms)) if runner in built]:
+            paths[host] = runners
+    copy_to_hosts(paths, "the runners", "no host was changed")
+
+
 def copy_missed_runners(host: Host, hosts: list[Host], vms: Vms, history: History) -> None:
     """Gives the host the runners of these amended VMs, if an earlier deployment has skipped it.
 
@@ -159,8 +169,8 @@ def has_paths(host: Host, paths: list[str]) -> bool:
     return not host.read("look for runners", f"nix-store --check-validity --print-invalid {shlex.join(paths)}").strip()
 
 
-def stage(host: Host, manifest: Manifest, vms: Vms, built: list[str], *, is_dry_run: bool) -> str:
-    """Gives the host the manifest, and the built runners that it needs for these VMs. Returns the manifest's path."""
+def stage(host: Host, manifest: Manifest, vms: Vms, *, is_dry_run: bool) -> str:
+    """Gives the host the manifest, and GC roots for the runners that it needs for these VMs. Returns the manifest's path."""
     path = declared.store_manifest(host, manifest)
     runners = runners_of(runnable(host, vms))
     # A dry run has no lock, so it leaves the GC roots to the running deployment.
@@ -168,11 +178,6 @@ def stage(host: Host, manifest: Manifest, vms: Vms, built: list[str], *, is_dry_
         declared.keep(host, [path, *runners])
         # Only now has the manifest a root, so a garbage collection on the host may have deleted it.
         declared.store_manifest(host, manifest)
-
-    if copied := [runner for runner in runners if runner in built]:
-        host.say("copying the runners")
-        uncopied = Failure(f"{host.name}: cannot copy the runners; no host was changed", COPY_HINT)
-        host.receive(copied, uncopied)
     return path
 
 

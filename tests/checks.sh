@@ -8,7 +8,7 @@ install_programs() (
   need qemu-img=qemu-utils mke2fs=e2fsprogs xz=xz-utils zstd=zstd bzip2=bzip2 lz4=lz4 strace=strace \
     mkfs.btrfs=btrfs-progs mkfs.xfs=xfsprogs mkfs.exfat=exfatprogs mount.exfat-fuse=exfat-fuse
   # For the tests of the apps.
-  need cpio=cpio
+  need cpio=cpio rsync=rsync
 )
 
 on_nix_files() { find . -name target -prune -o -name '*.nix' -exec "$@" {} +; }

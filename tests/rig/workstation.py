@@ -1,6 +1,7 @@
 """A workstation that runs the apps with the hosts' release of Nix, and logs in as a user with sudo.
 
 Its store is in its own directory. A derivation finds only BusyBox, as /bin/sh and /bin/busybox.
+The hosts get this machine's rsync.
 """
 
 import copy
@@ -11,7 +12,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from image import LOADER, image, put
+from image import LOADER, _bundle, image, put
 from install import TESTS
 from machine import Machine
 
@@ -25,7 +26,7 @@ exec {prefix}/{name} "$@"
 SSH = """#!/bin/sh
 ssh() {{ {ssh} -F none -i {home}/key -o UserKnownHostsFile={home}/known -o StrictHostKeyChecking=accept-new \\
   -o LogLevel=ERROR -o BatchMode=yes "$@"; }}
-case "${{KILL_AFTER:-}} $*" in " "* | *nix-daemon* | *" -O "*) ssh "$@"; exit ;; esac
+case "${{KILL_AFTER:-}} $*" in " "* | *nix-daemon* | *"rsync --server"* | *" -O "*) ssh "$@"; exit ;; esac
 script=$(cat)
 printf '%s\\n' "$script" | ssh "$@" || exit
 printf '%s\\n' "$script" | grep -E "$KILL_AFTER" >> {home}/matches
@@ -54,7 +55,10 @@ class Workstation:
 
         addresses = "".join(f'hosts.{host.name}.address = "192.168.1.{host.number}"; ' for host in hosts)
         put(self.flake / "site.nix", f'{{ sshUser = "{USER}"; {addresses}}}')
+        _bundle(Path("/"), shutil.which("rsync") or "rsync", home / "rsync")
         for host in hosts:
+            shutil.copytree(home / "rsync", host.root / "opt/rsync")
+            put(host.root / "usr/bin/rsync", '#!/bin/sh\nexec /opt/rsync/bin/rsync "$@"\n', 0o755)
             (host.root / "etc/dropbear").mkdir(exist_ok=True)
             put(host.root / "etc/sudoers.d/admin", f"{USER} ALL=(ALL) NOPASSWD: ALL\n", 0o440)
             put(host.root / "etc/systemd/system/sshd.service", SSH_SERVER)

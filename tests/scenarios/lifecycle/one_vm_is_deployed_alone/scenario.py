@@ -1,5 +1,6 @@
 """`deploy --vm` changes one VM without a switch, and leaves no drift. The apps, Nix, SSH and sudo are real."""
 
+import random
 import re
 import shutil
 
@@ -12,6 +13,7 @@ hosts = [alpha, beta, gamma]
 AMENDMENTS = "/nix/var/nix/gcroots/blixard-amended"
 PROFILE = "/nix/var/nix/profiles/system"
 KILLED = -9
+IMAGE_BYTES = 16 << 20
 workstation = Workstation(scratch / "home", hosts)
 shutil.copy(TESTS / "scenarios/lifecycle/one_vm_is_deployed_alone/stand-in.nix", workstation.flake / "flake.nix")
 
@@ -47,6 +49,15 @@ def expect(web, db):
     assert {host.succeed("cat /run/blixard/offered") for host in hosts} == {listed["heads"][-1]["hash"]}, listed
     assert listed["held"] == [], listed
     assert [starts("web"), starts("db")] == [web, db], [starts("web"), starts("db")]
+
+
+def images_sent(*arguments):
+    """Deploys, and returns the most that a host has received, as a multiple of a store image's size."""
+    counter = "cat /sys/class/net/eth1/statistics/rx_bytes"
+    before = {host: int(host.succeed(counter)) for host in hosts}
+    said = deploy(*arguments)
+    assert "whole store images" not in said, said
+    return max(int(host.succeed(counter)) - before[host] for host in hosts) / IMAGE_BYTES
 
 
 def reboot(host):
@@ -187,6 +198,19 @@ with subtest("a rollback of the hosts undoes the last full deployment, and not t
 with subtest("the name of a VM leads to the restore of its volumes, even if a file has that name too"):
     said = alpha.fail("cd /root; blixard backup db; blixard restore db 2>&1")
     assert "`blixard volume restore db`" in said, said
+
+with subtest("a host receives one whole store image, and then only differences"):
+    (workstation.flake / "guest-packages").write_bytes(random.Random(1).randbytes(IMAGE_BYTES))
+    edit(web=8, db=6)
+    sent = images_sent()
+    assert 1 < sent < 1.5, sent
+    edit(web=10, db=6)
+    # This includes the cluster's own traffic.
+    sent = images_sent("--vm", "web")
+    assert sent < 0.25, sent
+    for host in hosts:
+        assert len(host.succeed("ls /nix/store/*.erofs").split()) == 3
+        host.succeed("nix-store --verify-path /nix/store/*.erofs", "rmdir /nix/var/nix/gcroots/blixard-copies")
 
 with subtest("a login without sudo is named"):
     beta.succeed("rm /etc/sudoers.d/admin")

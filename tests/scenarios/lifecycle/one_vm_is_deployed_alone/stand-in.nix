@@ -1,6 +1,6 @@
 # A flake with the interface of the template, which needs no nixpkgs. tests/evaluation/check_parts.py has the real one.
 # vms.json gives each VM an `edition`, which its runner prints, and optionally `fields` of its entry, a `summary`
-# and a data `directory`.
+# and a data `directory`. If the flake has a file `guest-packages`, each runner has a store image with that content.
 {
   outputs =
     _:
@@ -32,12 +32,22 @@
         unit = "server";
         persistent = true;
       };
+      storeImage =
+        name: edition:
+        build "microvm-store-disk.erofs" ''
+          cd /; rmdir $out
+          echo ${name} ${toString edition} | cat - ${./guest-packages} > $out
+        '' { };
+      linkStoreImage =
+        name: edition:
+        if builtins.pathExists ./guest-packages then "ln -s ${storeImage name edition} store-disk" else "";
       runner =
         name: edition: directory:
         build "microvm-qemu-${name}" ''
           mkdir -p bin share/microvm
           echo qemu > share/microvm/hypervisor
           ln -s ${guest name edition} share/microvm/system
+          ${linkStoreImage name edition}
           printf '#!/bin/sh\necho started ${name} ${toString edition}\nexec /usr/bin/tail -f /dev/null\n' > bin/microvm-run
           echo '#: directory ${toJSON (listed directory)}' > bin/blixard-data-directories
           chmod +x bin/microvm-run
