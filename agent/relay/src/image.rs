@@ -108,6 +108,11 @@ impl ChunkBuffer {
 
     /// Reads `bytes` bytes at `offset`, which is the start of a page. They must fit into one chunk.
     pub fn read(&mut self, file: &File, offset: u64, bytes: u64) -> io::Result<&[u8]> {
+        Ok(self.read_mut(file, offset, bytes)?)
+    }
+
+    /// Like [`Self::read`], for a caller that changes the data in memory.
+    pub fn read_mut(&mut self, file: &File, offset: u64, bytes: u64) -> io::Result<&mut [u8]> {
         let start = self.0.as_ptr().addr().next_multiple_of(PAGE_BYTES) - self.0.as_ptr().addr();
         let aligned = &mut self.0[start..start + size(bytes).next_multiple_of(PAGE_BYTES)];
         let mut filled = 0;
@@ -117,7 +122,7 @@ impl ChunkBuffer {
                 read => filled += read,
             }
         }
-        Ok(&aligned[..size(bytes)])
+        Ok(&mut aligned[..size(bytes)])
     }
 }
 

@@ -20,6 +20,7 @@ mod handoff;
 mod image;
 mod mailbox;
 pub mod migration;
+mod pages;
 mod primary;
 pub mod qemu;
 mod service;

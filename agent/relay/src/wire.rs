@@ -3,7 +3,8 @@
 //! A primary sends no request until [`ReplicationResponse::Welcome`] has arrived. The standby may admit a connection that the
 //! primary has given up after a newer one, and its requests would overwrite newer data.
 //!
-//! The protocol's version is its ALPN name. A change that an older relay cannot decode needs a new name.
+//! The protocol's version is its ALPN name. A change that an older relay cannot decode needs a new name, unless a relay
+//! sends it only to a peer that has shown that it can.
 
 use blixard_host::volumes::note::Note;
 use blixard_model::replication::Denial;
@@ -20,6 +21,8 @@ pub const MAX_IMAGE_BYTES: u64 = 1 << 50;
 
 /// The BLAKE3 hash of a chunk.
 pub type Digest = [u8; 32];
+/// The CRC-32 of a page of 4 KiB.
+pub type PageChecksum = [u8; 4];
 /// A random name for the content of a copy. A primary that recognises it, and accepts the copy's [`Proof`], knows
 /// which chunks may differ.
 pub type Lineage = [u8; 16];
@@ -95,12 +98,31 @@ pub struct ImageExtent {
     pub bytes: u64,
 }
 
+/// A set of a chunk's pages, with one bit for each.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct PageSet([u8; 32]);
+
+impl PageSet {
+    /// Adds a page, which must be one of the 256 in a chunk.
+    pub const fn insert(&mut self, page: usize) {
+        self.0[page / 8] |= 1 << (page % 8);
+    }
+
+    /// Returns the pages in ascending order.
+    pub fn pages(self) -> impl Iterator<Item = usize> {
+        (0..8 * self.0.len()).filter(move |page| self.0[page / 8] & (1 << (page % 8)) != 0)
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ReplicationRequest {
     /// A guest's write, with its data as the payload.
     Write(ImageExtent),
     Zero(ImageExtent),
     /// Compares one chunk with its digest, or any number of chunks with zeros.
+    ///
+    /// In a resync, the payload is the summary of a chunk that has a digest, which asks for [`ReplicationResponse::PagesDiffer`].
+    /// A relay of release 0.5.0 does not send that, and ignores it.
     Compare(ImageExtent, Option<Digest>),
     /// Replaces one chunk with the payload. The standby reads it back from its disk before the resync ends.
     Repair(ImageExtent, Digest),
@@ -110,6 +132,11 @@ pub enum ReplicationRequest {
     Note,
     /// The payload is empty, or a [`Watermark`] that is on the primary's disk. A relay of release 0.5.0 ignores it.
     Ping,
+    /// Replaces these pages of one chunk with the payload, if the chunk then has the digest. It is read back like a repair.
+    /// Otherwise nothing changes, and the response is [`ReplicationResponse::Differs`].
+    ///
+    /// It follows only a [`ReplicationResponse::PagesDiffer`], so a relay of release 0.5.0 never receives it.
+    Patch(ImageExtent, Digest, PageSet),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -120,6 +147,8 @@ pub enum ReplicationResponse {
     Denied(Denial),
     /// The standby's error message. The connection ends.
     Failed(String),
+    /// A chunk that was compared with a summary differs, and the copy's pages have these checksums.
+    PagesDiffer(Vec<PageChecksum>),
 }
 
 /// What a primary may assume about the copy.

@@ -46,6 +46,7 @@ pub enum RequestPurpose {
     },
     Compare(Range<u64>),
     Repair(Range<u64>),
+    Patch(Range<u64>),
     Verify(Range<u64>),
     Finish,
     /// A ping or a note.

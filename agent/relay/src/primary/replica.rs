@@ -206,6 +206,7 @@ impl PrimaryReplica {
                 }
                 RequestPurpose::Compare(chunks)
                 | RequestPurpose::Repair(chunks)
+                | RequestPurpose::Patch(chunks)
                 | RequestPurpose::WriteBehind { chunks, .. } => {
                     self.dirty.insert(chunks);
                 }

@@ -1,24 +1,28 @@
-//! A resync: compares the dirty chunks by their digests, and sends those that differ.
+//! A resync: compares the dirty chunks by their digests, and sends the [`pages`] that differ.
 //!
 //! The guest keeps writing, and its writes travel on the same connection. QEMU writes the image before it passes a write
 //! on, so a chunk that is read here is at least as new as every write that was sent before it, and any write that it
 //! lacks is sent after it. One pass is therefore enough.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use blixard_host::volumes::checksum::is_zero;
+
 use super::Primary;
 use super::guest::ChangeTracking;
 use super::link::{RequestPurpose, StandbyLink};
 use super::replica::PrimaryReplica;
-use super::source::{SourceImageError, SourceImages};
+use super::source::{SourceImageError, SourceImages, SourcePiece};
 use super::unsynced::Unsynced;
 use super::write_behind::WriteBehind;
 use crate::chunks::ChunkSet;
 use crate::image::digest;
-use crate::wire::ReplicationRequest;
+use crate::pages::{self, SummarisedChunk};
+use crate::wire::{PageChecksum, ReplicationRequest};
 
 /// Chunks are compared ahead until this many differ, so that the standby can save them with one sync.
 const BATCH_CHUNKS: u64 = 32;
@@ -39,6 +43,9 @@ pub const fn window(tracking: ChangeTracking) -> usize {
 pub struct Resync {
     /// The chunks that are known to differ.
     pub differing: ChunkSet,
+    /// The checksums of the copy's pages, by chunk. The other differing chunks are sent whole. Comparisons pause at
+    /// [`BATCH_CHUNKS`], which bounds this map.
+    checksums: BTreeMap<u64, Vec<PageChecksum>>,
     pub write_behind: WriteBehind,
     /// Whether the copy began as holes, so that nothing needs comparing.
     is_blank: bool,
@@ -69,6 +76,7 @@ impl Resync {
         let not_before = Instant::now();
         Self {
             differing,
+            checksums: BTreeMap::new(),
             write_behind: WriteBehind::default(),
             is_blank,
             is_repairing: false,
@@ -115,13 +123,19 @@ impl Resync {
         self.is_contended = true;
     }
 
-    /// Records the response to a comparison or a repair.
+    /// Records the response to a comparison, a repair or a patch.
     pub fn complete(&mut self, differing: Option<Range<u64>>) {
         self.pending -= 1;
         if self.pending == 0 && std::mem::take(&mut self.is_contended) {
             self.not_before = self.not_before.max(Instant::now() + YIELD_TIME);
         }
         self.differing.insert(differing.unwrap_or_default());
+    }
+
+    /// Records the response to a comparison, for which the standby has sent the `checksums` of a differing chunk's pages.
+    pub fn complete_with_checksums(&mut self, chunks: Range<u64>, checksums: Vec<PageChecksum>) {
+        self.checksums.insert(chunks.start, checksums);
+        self.complete(Some(chunks));
     }
 
     fn throttle(&mut self, bytes: usize) {
@@ -190,22 +204,45 @@ fn step(
     let data = source.read(&piece)?;
     chunks.remove_before(piece.chunks.end);
     resync.pending += 1;
-    if resync.is_repairing {
-        unsynced.insert(piece.chunks.clone());
+    if !resync.is_repairing {
+        send_comparison(link, piece, data);
+        return Ok(0);
     }
 
-    let (request, payload, purpose) = match (resync.is_repairing, digest(data)) {
-        (false, digest) => {
-            (ReplicationRequest::Compare(piece.extent, digest), &[][..], RequestPurpose::Compare(piece.chunks))
-        }
-        (true, None) => (ReplicationRequest::Zero(piece.extent), &[][..], RequestPurpose::Repair(piece.chunks)),
-        (true, Some(digest)) => {
-            (ReplicationRequest::Repair(piece.extent, digest), data, RequestPurpose::Repair(piece.chunks))
-        }
+    // The checksums are used once, so that a chunk whose patch is refused is sent whole. A hole may cover several chunks.
+    let checksums = resync.checksums.remove(&piece.chunks.start);
+    resync.checksums.retain(|chunk, _| !piece.chunks.contains(chunk));
+    unsynced.insert(piece.chunks.clone());
+    let sent = send_repair(link, piece, data, checksums.as_deref());
+    resync.throttle(sent);
+    Ok(sent)
+}
+
+fn send_comparison(link: &mut StandbyLink, piece: SourcePiece, data: &[u8]) {
+    let purpose = RequestPurpose::Compare(piece.chunks);
+    if is_zero(data) {
+        link.send(ReplicationRequest::Compare(piece.extent, None), &[], purpose);
+    } else {
+        let SummarisedChunk { digest, summary } = pages::summarise(data);
+        link.send(ReplicationRequest::Compare(piece.extent, Some(digest)), summary.as_flattened(), purpose);
+    }
+}
+
+/// Sends the request that makes the copy of `piece` equal to `data`. Returns the number of data bytes sent.
+fn send_repair(link: &mut StandbyLink, piece: SourcePiece, data: &[u8], checksums: Option<&[PageChecksum]>) -> usize {
+    let SourcePiece { chunks, extent, .. } = piece;
+    let Some(digest) = digest(data) else {
+        link.send(ReplicationRequest::Zero(extent), &[], RequestPurpose::Repair(chunks));
+        return 0;
     };
-    link.send(request, payload, purpose);
-    resync.throttle(payload.len());
-    Ok(payload.len())
+
+    if let Some(patch) = checksums.and_then(|checksums| pages::diff(data, checksums)) {
+        link.send(ReplicationRequest::Patch(extent, digest, patch.pages), &patch.data, RequestPurpose::Patch(chunks));
+        patch.data.len()
+    } else {
+        link.send(ReplicationRequest::Repair(extent, digest), data, RequestPurpose::Repair(chunks));
+        data.len()
+    }
 }
 
 #[cfg(test)]

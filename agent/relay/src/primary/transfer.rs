@@ -171,23 +171,27 @@ impl Primary<'_> {
                     self.replicas[index].handle_denial(denial, self.worker.settings().stall_timeout);
                 }
                 ReplicationResponse::Failed(message) => self.replicas[index].handle_failure(&message),
-                response => self.complete_request(index, &response, receipt)?,
+                response => self.complete_request(index, response, receipt)?,
             }
         }
         Ok(())
     }
 
     /// Completes the oldest pending request of a replica, to which `response` belongs.
-    fn complete_request(&mut self, index: usize, response: &ReplicationResponse, receipt: Receipt) -> io::Result<()> {
+    fn complete_request(&mut self, index: usize, response: ReplicationResponse, receipt: Receipt) -> io::Result<()> {
         let replica = &mut self.replicas[index];
         let Some(link) = replica.connection.link_mut() else { return Ok(()) };
 
         let is_expected = match link.pending.front() {
             Some((_, RequestPurpose::Hello(_))) => matches!(response, ReplicationResponse::Welcome(_)),
-            Some((_, RequestPurpose::Compare(_) | RequestPurpose::Verify(_))) => {
+            Some((_, RequestPurpose::Compare(_))) => matches!(
+                response,
+                ReplicationResponse::Done | ReplicationResponse::Differs | ReplicationResponse::PagesDiffer(_)
+            ),
+            Some((_, RequestPurpose::Patch(_) | RequestPurpose::Verify(_))) => {
                 matches!(response, ReplicationResponse::Done | ReplicationResponse::Differs)
             }
-            Some(_) => *response == ReplicationResponse::Done,
+            Some(_) => response == ReplicationResponse::Done,
             None => false,
         };
         if !is_expected {
@@ -208,10 +212,10 @@ impl Primary<'_> {
             resync.write_behind.complete(sent_at, Instant::now());
         }
 
-        let differs = *response == ReplicationResponse::Differs;
+        let differs = response == ReplicationResponse::Differs;
         match (purpose, response) {
             (RequestPurpose::Hello(lineage), ReplicationResponse::Welcome(content)) => {
-                self.open_link(index, lineage, *content, receipt);
+                self.open_link(index, lineage, content, receipt);
                 self.send_changed_history(index);
             }
             (RequestPurpose::Guest(pending), _) => {
@@ -221,7 +225,12 @@ impl Primary<'_> {
                 pending.complete(self.guest.server.as_mut());
             }
             (RequestPurpose::WriteBehind { bytes, .. }, _) => link.guest_bytes -= bytes,
-            (RequestPurpose::Compare(chunks) | RequestPurpose::Repair(chunks), _) => {
+            (RequestPurpose::Compare(chunks), ReplicationResponse::PagesDiffer(checksums)) => {
+                if let Some(resync) = &mut link.resync {
+                    resync.complete_with_checksums(chunks, checksums);
+                }
+            }
+            (RequestPurpose::Compare(chunks) | RequestPurpose::Repair(chunks) | RequestPurpose::Patch(chunks), _) => {
                 if let Some(resync) = &mut link.resync {
                     resync.complete(differs.then_some(chunks));
                 }

@@ -22,11 +22,12 @@ use super::flusher::Flusher;
 use super::undo::{Overwrite, Undo};
 use crate::channel::Channel;
 use crate::chunks::{CHUNK_BYTES, covering};
-use crate::image::{self, ChunkBuffer, next_data, open_direct};
+use crate::image::{self, ChunkBuffer, next_data, open_direct, size};
 use crate::mailbox::{IncomingPrimary, wait};
+use crate::pages::{self, PageRun};
 use crate::wire::{
-    self, Digest, Durability, HelloPayload, ImageExtent, ImageSpec, Lineage, MAX_IMAGE_BYTES, MAX_IMAGES, Proof,
-    Receipt, ReplicationHello, ReplicationRequest, ReplicationResponse, Watermark,
+    self, Digest, Durability, HelloPayload, ImageExtent, ImageSpec, Lineage, MAX_IMAGE_BYTES, MAX_IMAGES, PageSet,
+    Proof, Receipt, ReplicationHello, ReplicationRequest, ReplicationResponse, Watermark,
 };
 use crate::worker::Worker;
 
@@ -238,6 +239,10 @@ fn now() -> (Timestamp, Instant) {
     (Timestamp(wall_clock::now()), Instant::now())
 }
 
+fn extent_of(run: &PageRun<'_>, chunk: ImageExtent) -> ImageExtent {
+    ImageExtent { image: chunk.image, offset: chunk.offset + run.offset as u64, bytes: run.data.len() as u64 }
+}
+
 fn is_valid(images: &[ImageSpec]) -> bool {
     let is_valid = |ImageSpec { name, bytes }: &ImageSpec| {
         !name.is_empty() && !name.starts_with('.') && !name.contains(['/', '\0']) && *bytes <= MAX_IMAGE_BYTES
@@ -327,16 +332,33 @@ impl Target {
         request: ReplicationRequest,
         payload: &[u8],
     ) -> Result<bool, StandbyCopyError> {
-        let (extent, overwrite) = match request {
+        match request {
             ReplicationRequest::Write(extent) | ReplicationRequest::Repair(extent, _)
                 if extent.bytes == payload.len() as u64 =>
             {
-                (extent, Overwrite::Data)
+                self.stage_extent(copy, extent, Overwrite::Data)
             }
             // Larger ones free the space that the next one needs in the log.
-            ReplicationRequest::Zero(extent) if extent.bytes <= CHUNK_BYTES => (extent, Overwrite::Zeros),
-            _ => return Ok(false),
-        };
+            ReplicationRequest::Zero(extent) if extent.bytes <= CHUNK_BYTES => {
+                self.stage_extent(copy, extent, Overwrite::Zeros)
+            }
+            ReplicationRequest::Patch(chunk, _, pages) if self.is_chunk(chunk) => {
+                let mut needs_commit = false;
+                for run in pages::runs(pages, payload, size(chunk.bytes)).unwrap_or_default() {
+                    needs_commit |= self.stage_extent(copy, extent_of(&run, chunk), Overwrite::Data)?;
+                }
+                Ok(needs_commit)
+            }
+            _ => Ok(false),
+        }
+    }
+
+    fn stage_extent(
+        &mut self,
+        copy: &mut Copy,
+        extent: ImageExtent,
+        overwrite: Overwrite,
+    ) -> Result<bool, StandbyCopyError> {
         if !self.is_inside(extent) {
             return Ok(false);
         }
@@ -386,6 +408,11 @@ impl Target {
                     self.change(copy, extent, Overwrite::Zeros, |file| image::zero(file, extent.offset, extent.bytes))?;
                 }
             }
+            ReplicationRequest::Compare(chunk, Some(digest))
+                if is_resyncing && self.is_chunk(chunk) && !payload.is_empty() =>
+            {
+                return Ok(self.compare_pages(chunk, digest, payload).map_err(copy.error())?);
+            }
             ReplicationRequest::Compare(extent, digest)
                 if self.is_chunks(extent) && (digest.is_none() || extent.bytes <= CHUNK_BYTES) =>
             {
@@ -396,18 +423,12 @@ impl Target {
                 };
             }
             ReplicationRequest::Repair(extent, digest)
-                if is_resyncing
-                    && self.is_chunks(extent)
-                    && extent.bytes == payload.len() as u64
-                    && extent.bytes <= CHUNK_BYTES =>
+                if is_resyncing && self.is_chunk(extent) && extent.bytes == payload.len() as u64 =>
             {
-                self.change(copy, extent, Overwrite::Data, |file| {
-                    image::write_sparse(file, extent.offset, payload)?;
-                    // This starts the writeback, so that it has finished when the chunk is read back.
-                    Ok(fadvise(file, extent.offset, NonZeroU64::new(extent.bytes), Advice::DontNeed)?)
-                })?;
-                self.unverified.push_back((extent, digest));
-                self.verify_while(copy, |unverified| unverified.len() > MAX_UNVERIFIED)?;
+                self.repair(copy, extent, digest, &[PageRun { offset: 0, data: payload }])?;
+            }
+            ReplicationRequest::Patch(chunk, digest, pages) if is_resyncing && self.is_chunk(chunk) => {
+                return self.patch(copy, chunk, digest, pages, payload);
             }
             ReplicationRequest::Finish if is_resyncing => self.finish(copy)?,
             ReplicationRequest::Note => {
@@ -449,6 +470,56 @@ impl Target {
 
     fn is_chunks(&self, extent: ImageExtent) -> bool {
         self.is_inside(extent) && extent.offset.is_multiple_of(CHUNK_BYTES)
+    }
+
+    fn is_chunk(&self, extent: ImageExtent) -> bool {
+        self.is_chunks(extent) && extent.bytes <= CHUNK_BYTES
+    }
+
+    /// Writes the pages of a patch, unless the chunk would not have the `expected` digest afterwards.
+    fn patch(
+        &mut self,
+        copy: &mut Copy,
+        chunk: ImageExtent,
+        expected: Digest,
+        pages: PageSet,
+        payload: &[u8],
+    ) -> Result<ReplicationResponse, SessionError> {
+        let runs = pages::runs(pages, payload, size(chunk.bytes)).ok_or(SessionError::Invalid)?;
+
+        // The patch is tried in memory, so that a difference in the later read-back can only be the disk's fault.
+        let direct = &self.images[chunk.image].direct;
+        let patched = self.buffer.read_mut(direct, chunk.offset, chunk.bytes).map_err(copy.error())?;
+        for run in &runs {
+            patched[run.offset..][..run.data.len()].copy_from_slice(run.data);
+        }
+        if image::digest(patched) != Some(expected) {
+            return Ok(ReplicationResponse::Differs);
+        }
+
+        self.repair(copy, chunk, expected, &runs)?;
+        Ok(ReplicationResponse::Done)
+    }
+
+    /// Writes `runs` to a chunk, which must have the `expected` digest when it is read back.
+    fn repair(
+        &mut self,
+        copy: &mut Copy,
+        chunk: ImageExtent,
+        expected: Digest,
+        runs: &[PageRun<'_>],
+    ) -> Result<(), StandbyCopyError> {
+        for run in runs {
+            let extent = extent_of(run, chunk);
+            self.change(copy, extent, Overwrite::Data, |file| image::write_sparse(file, extent.offset, run.data))?;
+        }
+
+        // This starts the writeback, so that it has finished when the chunk is read back.
+        let file = &self.images[chunk.image].file;
+        let advised = fadvise(file, chunk.offset, NonZeroU64::new(chunk.bytes), Advice::DontNeed);
+        advised.map_err(io::Error::from).map_err(copy.error())?;
+        self.unverified.push_back((chunk, expected));
+        self.verify_while(copy, |unverified| unverified.len() > MAX_UNVERIFIED)
     }
 
     fn change(
@@ -503,6 +574,36 @@ impl Target {
             undo.stage(file, extent.offset..end, Overwrite::Data, &mut self.buffer)?;
         }
         Ok(ReplicationResponse::Differs)
+    }
+
+    /// Compares one chunk for a primary that can patch it.
+    fn compare_pages(
+        &mut self,
+        chunk: ImageExtent,
+        expected: Digest,
+        summary: &[u8],
+    ) -> io::Result<ReplicationResponse> {
+        let Image { file, direct, undo, .. } = &mut self.images[chunk.image];
+        // A first copy that continues after an interruption fills its holes with whole chunks, and need not read them.
+        if undo.is_none() && next_data(file, chunk.offset) >= chunk.offset + chunk.bytes {
+            return Ok(ReplicationResponse::Differs);
+        }
+
+        let data = self.buffer.read(direct, chunk.offset, chunk.bytes)?;
+        let own = pages::summarise(data);
+        if own.digest == expected {
+            return Ok(ReplicationResponse::Done);
+        }
+        let checksums = pages::checksums(data);
+
+        // Staging now lets one commit cover the primary's whole batch, although its patches arrive a few at a time.
+        if let Some(undo) = undo {
+            for group in own.differing_groups(summary) {
+                let bytes = chunk.offset + group.start..chunk.offset + group.end;
+                undo.stage(file, bytes, Overwrite::Data, &mut self.buffer)?;
+            }
+        }
+        Ok(ReplicationResponse::PagesDiffer(checksums))
     }
 
     /// Reads repaired chunks back from the disk, oldest first, while `is_due`.

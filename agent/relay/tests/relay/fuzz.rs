@@ -1,4 +1,4 @@
-//! Malformed input on the NBD socket and on the standby's port.
+//! Malformed input on the NBD socket, on the standby's port, and in a standby's responses.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,13 +7,13 @@ use std::net::Shutdown;
 use std::path::{Path, PathBuf};
 
 use blixard_model::replication::{CopyMode, CopyState};
-use blixard_relay::wire::{ImageExtent, ImageSpec, ReplicationHello, ReplicationRequest, ReplicationResponse};
+use blixard_relay::wire::{ImageExtent, ImageSpec, PageSet, ReplicationHello, ReplicationRequest, ReplicationResponse};
 use fastrand::Rng;
 
 use crate::cluster::Cluster;
 use crate::guest::{self, Change, DISCONNECT, TRIM, WRITE, WRITE_ZEROES};
 use crate::host::Host;
-use crate::peer::{Peer, as_member, frame, hello};
+use crate::peer::{Peer, ScriptedStandby, as_member, frame, hello};
 use crate::{DATA, MIB, instance, pattern, seeded};
 
 /// Returns a number that is often at a boundary of an image of 2 MiB.
@@ -77,17 +77,42 @@ fn malformed_nbd_requests_write_nothing_outside_their_image() {
     assert_eq!(cluster.record.attempt, attempt, "the standby has received only valid requests");
 }
 
+/// Returns a patch whose data usually fits its pages. Its digest is right if the rest of the chunk is still empty.
+fn patch(random: &mut Rng, extent: ImageExtent) -> Vec<u8> {
+    let mut chunk = vec![0; usize::try_from(extent.bytes.min(MIB)).unwrap()];
+    let mut pages = PageSet::default();
+    for _ in 0..random.u8(..3) {
+        pages.insert(random.choice([0, 0, 1, 2, 255]).unwrap());
+    }
+    let mut data = Vec::new();
+    for number in pages.pages() {
+        let page = chunk.chunks_mut(4096).nth(number).unwrap_or_default();
+        page.fill(7);
+        data.extend_from_slice(page);
+    }
+    if random.u8(..8) == 0 {
+        data.resize(random.usize(..10_000), 7);
+    }
+    frame(&ReplicationRequest::Patch(extent, *blake3::hash(&chunk).as_bytes(), pages), &data)
+}
+
 fn request(random: &mut Rng) -> Vec<u8> {
     let image = random.choice([0, 0, 0, 0, 0, 0, 1, usize::MAX]).unwrap();
     let extent = ImageExtent { image, offset: number(random), bytes: number(random) };
     let data = pattern(1, extent.bytes.min(10_000));
     let digest = if random.u8(..8) == 0 { [0; 32] } else { *blake3::hash(&data).as_bytes() };
-    let mut frame = match random.u8(..9) {
+    let mut frame = match random.u8(..14) {
         0 | 1 => frame(&ReplicationRequest::Write(extent), &data),
         2 => frame(&ReplicationRequest::Zero(extent), &[]),
         3 | 4 => frame(&ReplicationRequest::Compare(extent, random.bool().then_some(digest)), &[]),
         5 | 6 => frame(&ReplicationRequest::Repair(extent, digest), &data),
         7 => frame(&ReplicationRequest::Finish, &[]),
+        8 | 9 => frame(&ReplicationRequest::Compare(extent, Some(digest)), &pattern(1, random.u64(..70))),
+        10 => patch(random, extent),
+        11 | 12 => {
+            let offset = random.choice([0, MIB]).unwrap();
+            patch(random, ImageExtent { image: 0, offset, ..extent })
+        }
         _ => frame(&ReplicationRequest::Note, &data),
     };
     match random.u8(..20) {
@@ -130,7 +155,7 @@ fn malformed_requests_to_a_standby_write_nothing_outside_its_copy() {
         assert!(matches!(response, ReplicationResponse::Welcome(_)), "{response:?}");
         while matches!(
             peer.exchange(&request(&mut random)),
-            Ok(ReplicationResponse::Done | ReplicationResponse::Differs)
+            Ok(ReplicationResponse::Done | ReplicationResponse::Differs | ReplicationResponse::PagesDiffer(_))
         ) {}
         let sizes: Vec<_> = cluster.copy().0.into_iter().map(|(name, data)| (name, data.len() as u64)).collect();
         assert_eq!(sizes, [(DATA.to_owned(), 2 * MIB)]);
@@ -139,4 +164,52 @@ fn malformed_requests_to_a_standby_write_nothing_outside_its_copy() {
     cluster.hosts[0].start_relay();
     cluster.wait_for_copy(CopyState::Sealed);
     cluster.assert_equal();
+}
+
+#[test]
+fn malformed_checksums_from_a_standby_leave_no_chunk_unsent() {
+    const CHUNKS: u64 = 24;
+    let mut random = seeded();
+    let mut cluster = Cluster::new(CopyMode::Replica, CHUNKS);
+    let image = pattern(0, CHUNKS * MIB);
+    let standby = ScriptedStandby::spawn(&mut cluster, move |mut standby| {
+        let mut sent_whole = Vec::new();
+        let mut is_finishing = false;
+        while !is_finishing {
+            standby.serve(1, |request| match request {
+                ReplicationRequest::Compare(extent, _) => {
+                    let pages = image[usize::try_from(extent.offset).unwrap()..].chunks(4096);
+                    let count = random.choice([0, 1, 100, 255, 256, 257, 1000]).unwrap();
+                    let mut checksums: Vec<_> =
+                        pages.take(count).map(|page| crc32fast::hash(page).to_le_bytes()).collect();
+                    if count > 0 {
+                        corrupt(&mut random, checksums.as_flattened_mut());
+                    }
+                    ReplicationResponse::PagesDiffer(checksums)
+                }
+                ReplicationRequest::Patch(..) => ReplicationResponse::Differs,
+                ReplicationRequest::Repair(extent, _) => {
+                    sent_whole.push(extent.offset / MIB);
+                    ReplicationResponse::Done
+                }
+                _ => {
+                    is_finishing = true;
+                    ReplicationResponse::PagesDiffer(Vec::new())
+                }
+            });
+        }
+        // Checksums are no response to the last request, so the primary ends the connection.
+        assert!(
+            standby
+                .remaining_requests()
+                .iter()
+                .all(|request| matches!(request, ReplicationRequest::Ping | ReplicationRequest::Note))
+        );
+        sent_whole
+    });
+
+    let mut sent_whole = cluster.join(standby);
+    sent_whole.sort_unstable();
+    assert_eq!(sent_whole, Vec::from_iter(0..CHUNKS));
+    assert_eq!(cluster.record.copy, CopyState::OutOfSync);
 }

@@ -14,6 +14,7 @@ mod moves;
 mod network;
 mod older_copies;
 mod orderly_stops;
+mod patches;
 mod peer;
 mod peers;
 mod primary_rollbacks;

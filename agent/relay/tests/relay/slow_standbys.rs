@@ -11,17 +11,8 @@ use rustix::fs::{CWD, FileType, Mode, mknodat};
 
 use crate::cluster::Cluster;
 use crate::guest::Change;
-use crate::peer::{Peer, as_member, frame, hello};
+use crate::peer::{Peer, begin_resync, frame};
 use crate::{DATA, MIB, pattern};
-
-fn begin_resync(cluster: &mut Cluster) -> Peer {
-    let mut greeted = None;
-    cluster.wait_for(|cluster| {
-        greeted = Peer::greet(cluster, as_member(&cluster.primary().identity), &hello(cluster)).ok();
-        matches!(greeted, Some((_, ReplicationResponse::Welcome(_))))
-    });
-    greeted.unwrap().0
-}
 
 /// Returns a cluster whose standby has a complete copy, and the connection that has made it.
 fn with_complete_copy() -> (Cluster, Peer) {

@@ -52,7 +52,8 @@ def relay_status(host, instance):
 def begin_resync(instance, roles):
     """Lets the standby miss writes, and returns once it is receiving them."""
     power.cut(roles[STANDBY])
-    ledgers[instance].wait_for_writes(records=128)
+    # The resync sends one page for each record, so these take half a second at the relays' bandwidth limit.
+    ledgers[instance].wait_for_writes(records=1024)
     roles[STANDBY].start()
     wait_for("the resync", lambda: (relay_status(roles[PRIMARY], instance), standby_of(gamma, instance)),
              lambda seen: seen[0]["progress"] or seen[1].get("state") == "in-sync")
