@@ -26,6 +26,10 @@ pub const NBD_SOCKET: &str = ".relay.sock";
 const NAME_PREFIX: &str = "blixard-mirror-";
 /// Until a reconnect, QEMU holds writes for this many seconds. After that it would complete them without the relay.
 const RECONNECT_DELAY_SECONDS: u32 = u32::MAX;
+/// Maximum number of granules of a disk below 2 TiB. Each of a job's bitmaps then takes at most 4 MiB of QEMU's memory.
+const MAX_GRANULES: u64 = 1 << 25;
+/// The size of a job's buffer, as with QEMU's defaults. QEMU touches each granule of it, although the job copies nothing.
+const BUFFER_GRANULES: u64 = 256;
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(30);
 const JOB_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -183,15 +187,24 @@ pub fn attach(monitor: &mut Monitor, directory: &Path, images: &[(String, u64)])
         if is_inactive {
             monitor.execute("blockdev-set-active", &json!({ "node-name": name, "active": true }))?;
         }
+        let granule_bytes = granule_bytes(drive.bytes);
         let job = json!({
             "job-id": name, "device": drive.device, "target": name, "sync": "none", "copy-mode": "write-blocking",
-            "auto-dismiss": false,
+            "auto-dismiss": false, "granularity": granule_bytes, "buf-size": BUFFER_GRANULES * granule_bytes,
         });
         monitor.execute("blockdev-mirror", &job)?;
     }
 
     wait_until(|| Ok(count_mirrors(monitor)? == drives.len()))?;
     Ok(drives.into_iter().map(|drive| drive.image).collect())
+}
+
+/// Returns the granularity of the job for a disk of this size.
+///
+/// A write waits until the relay has acknowledged all earlier writes to its granule. With QEMU's default of 64 KiB,
+/// sequential writes of 4 KiB would take one round trip each.
+fn granule_bytes(disk_bytes: u64) -> u64 {
+    disk_bytes.div_ceil(MAX_GRANULES).next_power_of_two().clamp(4 << 10, 64 << 10)
 }
 
 /// See [`Hypervisors::count_mirrors`].
@@ -237,4 +250,15 @@ fn wait_until(mut is_done: impl FnMut() -> Result<bool, MirrorError>) -> Result<
         thread::sleep(JOB_POLL_INTERVAL);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_granule_is_one_page_unless_its_bitmaps_would_be_large() {
+        let disks = [0, 128 << 30, (128 << 30) + 1, 500 << 30, 2 << 40, 1 << 50];
+        assert_eq!(disks.map(|bytes| granule_bytes(bytes) >> 10), [4, 4, 8, 16, 64, 64]);
+    }
 }
