@@ -33,7 +33,7 @@ SCENARIO_TIMEOUT = 240
 # Benchmark → the scenario whose hosts it uses, instead of those in tests/measure.
 OTHER_HOSTS = {
     "directory": "tunnels_follow_their_hosts", "tunnel": "a_tunnel_uses_the_kernels_wireguard",
-    "firewall": "firewalls_match_their_model",
+    "firewall": "firewalls_match_their_model", "narrow_migration": "a_guest_migrates_live",
     "service": "a_floating_address_has_one_holder", "service_failure": "a_floating_address_has_one_holder",
 }
 PRELUDE = TESTS / "prelude.py"

@@ -62,9 +62,9 @@ def packet_loss(percent: int) -> Iterator[None]:
 
 
 @contextmanager
-def narrow_link(host: Machine, queue_ms: int) -> Iterator[None]:
+def narrow_link(host: Machine, queue_ms: int, rate: str = LINK_RATE) -> Iterator[None]:
     """Limits the rate towards a host. The queue is at the switch, where the senders' kernels cannot keep it short."""
-    run("tc", "qdisc", "add", "dev", host.name, "root", "tbf", "rate", LINK_RATE, "burst", "32k", "latency", f"{queue_ms}ms")
+    run("tc", "qdisc", "add", "dev", host.name, "root", "tbf", "rate", rate, "burst", "32k", "latency", f"{queue_ms}ms")
     yield
     (queue,) = json.loads(run("tc", "-json", "-statistics", "qdisc", "show", "dev", host.name))
     print(f"    the queue passed {queue['bytes'] >> 20} MiB, and dropped {queue['drops']} packets", flush=True)

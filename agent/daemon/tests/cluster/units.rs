@@ -123,6 +123,28 @@ pub(super) async fn wait_for_task(api: &Api, name: &str, state: &str) -> Task {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_request_waits_only_while_its_task_has_not_got_far_enough() {
+    let hosts = Host::uninitialised(["alpha"]);
+    let [agent] = start(&hosts).await;
+    let task = run_task(&agent, "true", 1).await;
+    wait_for_task(&agent, &task, "running").await;
+    let client = agent.client().await;
+    let hold = async |wait_ms: u32, until_running: bool| {
+        let request = ListTasksRequest { task: task.clone(), wait_ms, until_running, ..Default::default() };
+        client.clone().list_tasks(request).await.unwrap().into_inner().tasks.remove(0).state
+    };
+
+    let began = std::time::Instant::now();
+    assert_eq!(hold(100, false).await, "running");
+    assert!(began.elapsed().as_millis() >= 100);
+
+    tokio::select! {
+        state = hold(u32::MAX, true) => assert_eq!(state, "running"),
+        _ = hold(1500, false) => panic!("the request for a running task was held"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_task_runs_once_and_its_exit_status_is_kept() {
     let hosts = Host::uninitialised(["alpha"]);
     let [agent] = start(&hosts).await;

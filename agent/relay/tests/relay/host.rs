@@ -40,6 +40,7 @@ pub struct Host {
     pub boot: Hash,
     /// Applies from the relay's next start.
     pub stall_timeout: Duration,
+    pub migration_bandwidth_mib: Option<std::num::NonZeroU32>,
     pub compare_interval: Option<Duration>,
     control: UnixListener,
     relay: Option<(Relay, JoinHandle<()>)>,
@@ -120,6 +121,7 @@ impl Host {
             boot: Hash::of(b"the first boot"),
             // A busy machine must not look like a slow standby.
             stall_timeout: Duration::from_secs(600),
+            migration_bandwidth_mib: None,
             compare_interval: None,
             relay: None,
             watcher: None,
@@ -136,7 +138,7 @@ impl Host {
             owner: AccountIds { uid, gid, groups: Vec::new() },
             listen: self.address,
             bandwidth_mib: None,
-            migration_bandwidth_mib: None,
+            migration_bandwidth_mib: self.migration_bandwidth_mib,
             compare_interval: self.compare_interval,
             stall_timeout: self.stall_timeout,
             hypervisors: self.guest.clone(),

@@ -116,8 +116,11 @@ impl Pair {
     }
 
     fn send(&mut self) {
+        self.send_with_limit(NonZeroU32::new(5));
+    }
+
+    fn send_with_limit(&mut self, bandwidth_mib: Option<NonZeroU32>) {
         let address = self.network.address.to_string().parse().unwrap();
-        let bandwidth_mib = NonZeroU32::new(5);
         self.source.order_step(MigrationStep::Send { to: TARGET, address, policy: self.policy, bandwidth_mib });
     }
 
@@ -254,6 +257,24 @@ fn a_guest_that_does_not_converge_within_its_limits_is_cancelled() {
         json!({ "capabilities": [{ "capability": "auto-converge", "state": true }] }),
     ] {
         assert!(machine.commands.iter().any(|(_, sent)| *sent == arguments), "{arguments}");
+    }
+}
+
+#[test]
+fn a_requested_limit_overrides_the_setting_and_both_override_the_default() {
+    // The loopback link has no speed, so the default is that for an unknown link.
+    for (requested_mib, configured_mib, expected_mib) in [(5, 800, 5), (0, 800, 800), (0, 0, 100)] {
+        let mut pair = Pair::new();
+        pair.source.stop_relay();
+        pair.source.migration_bandwidth_mib = NonZeroU32::new(configured_mib);
+        pair.source.start_relay();
+        pair.prepare(SOURCE);
+        pair.send_with_limit(NonZeroU32::new(requested_mib));
+        pair.target.wait_for_report(|report| *report == MigrationReport::Received);
+
+        let machine = pair.source.guest.qemu.machine();
+        let limit = machine.commands.iter().find_map(|(_, sent)| sent.get("max-bandwidth"));
+        assert_eq!(limit, Some(&json!(expected_mib * MIB)));
     }
 }
 

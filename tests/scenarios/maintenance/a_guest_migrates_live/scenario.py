@@ -74,6 +74,8 @@ with subtest("a move keeps the guest's memory, its login and its console, and re
     before, after = pulses.runs["cache-0"]
     print(f"  the guest was silent for {(after.first - before.last) * 1000:.0f} ms; reported pause: {pause_ms} ms")
     assert pause_ms > 0
+    # The limit is 85% of the 10 Gbit/s that a veth pair reports.
+    source.wait_until_succeeds("journalctl --unit blixard-relay | grep 'sending a guest.*limit_mib=1013 '", timeout=MAX_WAIT)
     assert source.succeed("blixard ssh cache 'cat /in-memory; echo moved > /dev/console'", timeout=MAX_WAIT) == "kept\n"
     wait_for("the logs", lambda: source.succeed("blixard logs cache"), lambda text: "moved" in text)
     source.succeed("mkfifo /run/keys && blixard console cache-0 <> /run/keys | grep -q moved", timeout=MAX_WAIT)
