@@ -6,4 +6,5 @@ pub mod gate;
 pub mod relay;
 pub mod scheduled_task;
 pub mod shutdown_drain;
+mod shutdown_guests;
 pub mod volume_job;

@@ -305,8 +305,8 @@ fn record_vm_exit(run_dir: &RunDir, id: &InstanceId, unit: &VmUnit) -> Result<()
     let exit = exit_cause::take(run_dir, &vm_unit(id, unit.failover), &run_dir.vm_run(id));
     let exit = exit_cause::unless_powered_off(run_dir, id, exit);
 
-    // The guest has not ended by itself, so it must run again if Blixard is enabled again, whatever its restart policy.
-    if run_dir.path().join(DISABLING).exists() {
+    // The guest has not ended by itself, so it must run again, whatever its restart policy.
+    if run_dir.path().join(DISABLING).exists() || run_dir.vm_stops_with_host(id).exists() {
         return Ok(());
     }
 

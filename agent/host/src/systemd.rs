@@ -69,8 +69,6 @@ const UNIT_INTERFACE: &str = "org.freedesktop.systemd1.Unit";
 /// Unit prefixes for VMs with manual and with automatic failover.
 const VM_PREFIX: &str = "blixard-vm@";
 const AUTO_PREFIX: &str = "blixard-auto@";
-/// Prefix of the unit that requests a guest's shutdown and waits for it.
-const STOP_PREFIX: &str = "blixard-stop@";
 const TASK_PREFIX: &str = "blixard-task@";
 /// Signal numbers on x86-64 and arm64.
 const SIGKILL: i32 = 9;
@@ -112,6 +110,11 @@ pub struct Systemd<N> {
     pruner: Pruner,
     mobility: MobilityCache,
     clocks: ClockSyncs,
+}
+
+/// Returns the name of the unit that requests a guest's shutdown and waits for it.
+pub fn stop_unit(instance: &InstanceId) -> String {
+    format!("blixard-stop@{instance}.service")
 }
 
 /// Gives the installed VMs the configured group. A VM that systemd restarts would otherwise return its directory to the

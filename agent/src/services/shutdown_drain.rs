@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use blixard_daemon::agent::boot;
 use blixard_daemon::config::Config;
@@ -13,7 +13,9 @@ use blixard_proto::problem::ProblemCode;
 use blixard_proto::state::Availability;
 use blixard_sys::program::{self, Keep};
 use clap::Args;
+use tokio::time::Instant;
 
+use super::shutdown_guests::shut_down_by;
 use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
 use crate::commands::node::drain_until_boot;
@@ -28,6 +30,8 @@ const SHUTDOWN_DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between drain attempts, which gives another server time to take over.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// How long after the deadline the guests are waited for. A shutdown request takes a moment to reach its guest.
+const GUEST_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Args, Debug)]
 pub struct ShutdownDrainArgs {
@@ -41,15 +45,16 @@ pub struct ShutdownDrainArgs {
 
 /// Drains this host, but only during a system shutdown: merely stopping the unit must not move VMs.
 ///
-/// Gives up if there is no quorum. Remaining VMs then stop with the host.
+/// Gives up if there is no quorum. The guests that cannot be moved in time are shut down here.
 pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
     if !is_system_stopping().await? {
         return print("this host is not shutting down; its VMs keep running\n");
     }
 
-    let begun = Instant::now();
+    let deadline = Instant::now() + args.timeout;
     let config = Config::load(&args.config).map_err(CliError::Config)?;
-    if run_dir::RunDir::new(&config.node.run_dir).cluster_shutdown().exists() {
+    let run_dir = run_dir::RunDir::new(&config.node.run_dir);
+    if run_dir.cluster_shutdown().exists() {
         return print("the whole cluster is shutting down, so no VM can move\n");
     }
 
@@ -72,7 +77,18 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
         }
     };
     let too_long = |_| CliError::NotDrained { name: config.name().to_string(), seconds: args.timeout.as_secs() };
-    let drained = tokio::time::timeout(args.timeout, drained).await.map_err(too_long);
+    let mut drained = Box::pin(tokio::time::timeout_at(deadline, drained));
+    let drained = tokio::select! {
+        drained = &mut drained => drained,
+        () = shut_down_by(&run_dir, deadline) => drained.await,
+    };
+    let drained = drained.map_err(too_long);
+
+    // Nothing moves any more, and without a quorum the lease lasts only seconds. So no guest waits for its turn.
+    let remaining = shut_down_by(&run_dir, Instant::now());
+    if tokio::time::timeout_at(deadline + GUEST_GRACE_PERIOD, remaining).await.is_err() {
+        eprintln!("timed out waiting for guests to shut down");
+    }
 
     if keeps_run_directory().await {
         // Make the next start look like a boot to the cluster: the host is uncordoned, and its manifest does not count
@@ -84,8 +100,7 @@ pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
         }
     }
 
-    let left = args.timeout.saturating_sub(begun.elapsed());
-    if is_rebooting().await && tokio::time::timeout(left, await_turn(config.name(), &socket)).await.is_err() {
+    if is_rebooting().await && tokio::time::timeout_at(deadline, await_turn(config.name(), &socket)).await.is_err() {
         eprintln!("timed out waiting for other servers to return; rebooting anyway");
     }
     drained?

@@ -97,6 +97,8 @@ instance_files! {
     vm_thaw: Thaw = "thaw", Hypervisor;
     /// Exists once a forced stop has sent SIGTERM, after which QEMU exits as if its guest had shut down.
     vm_powered_off: () = "powered-off", Hypervisor;
+    /// Exists once the host's shutdown has begun to shut the guest down.
+    vm_stops_with_host: () = "stops-with-host", Hypervisor;
     /// What the confinement of the hypervisor leaves open.
     vm_gaps: Vec<Gap> = "gaps", Hypervisor;
 
@@ -163,7 +165,7 @@ impl RunDir {
     }
 
     /// Returns the instances that have a certain file, such as [`Self::vm_hold`].
-    pub(crate) fn instances_with<T>(&self, file: fn(&Self, &InstanceId) -> RunFile<T>) -> Vec<InstanceId> {
+    pub fn instances_with<T>(&self, file: fn(&Self, &InstanceId) -> RunFile<T>) -> Vec<InstanceId> {
         self.instance_files().filter(|(owner, path)| *file(self, owner) == **path).map(|(owner, _)| owner).collect()
     }
 
@@ -200,7 +202,7 @@ mod tests {
         assert_eq!(
             removed_by(|run_dir, db| run_dir.expire(db, FileLifetime::Hypervisor)),
             "awaits-mirror backup-hold clock-behind disk-error disk-full disk-io gaps image-faults paused powered-off \
-             revocable thaw"
+             revocable stops-with-host thaw"
         );
         assert_eq!(
             removed_by(|run_dir, db| run_dir.expire(db, FileLifetime::Boot)),
@@ -210,7 +212,7 @@ mod tests {
             removed_by(RunDir::end_placement),
             "addresses alive awaits-mirror backup-hold booted cleaned clock-behind control-lock disk-error disk-full \
              disk-io ends failing gaps hold image-faults login opened paused powered-off readiness revocable \
-             shared-history switch thaw"
+             shared-history stops-with-host switch thaw"
         );
     }
 }

@@ -12,7 +12,7 @@ use zbus::{OwnedObjectPath, Variant};
 
 use super::bus::{Bus, BusError, SystemdJob};
 use super::observe;
-use super::{STOP_PREFIX, UNIT_INTERFACE, UnitsError};
+use super::{UNIT_INTERFACE, UnitsError, stop_unit};
 
 /// Timeout for a task's cleanup, after which its exit record is read anyway.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,8 +87,7 @@ impl SystemdServices {
         if !should_request(self.phase(unit).await.map_err(failed)?) {
             return Ok(());
         }
-        let stop_unit = format!("{STOP_PREFIX}{instance}.service");
-        match self.bus.job("StartUnit", &(&*stop_unit, "replace")).await {
+        match self.bus.job("StartUnit", &(&*stop_unit(instance), "replace")).await {
             Ok(result) if result == "done" => Ok(()),
             Ok(result) => {
                 tracing::warn!(unit, result, "guest shutdown request failed; stopping the unit");
