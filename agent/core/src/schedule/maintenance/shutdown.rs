@@ -2,9 +2,10 @@
 //!
 //! A VM stops after the VMs that list it in `after`, and otherwise after those with a lower priority. An unreachable
 //! host is waited for until it is fenced. A battery does not wait, so the order is given up after half of the timeout,
-//! and the hosts power off at the timeout in any case.
+//! and the hosts power off at the timeout in any case. A guest with a long stop timeout leaves the order earlier.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use blixard_model::command::{Command, ShutdownStep};
 use blixard_model::service::floating::FloatingDecision;
@@ -51,7 +52,13 @@ fn stop(state: &State, shutdown: &Shutdown, clock: LeaderClock) -> Option<Shutdo
     }
     let vms: BTreeSet<&VmName> = remaining.iter().map(|id| &id.vm).collect();
     let due = if elapsed_ms < timeout_ms / 2 { first_to_stop(state, vms) } else { vms };
-    let is_due = |id: &&InstanceId| due.contains(&id.vm) && state.running_placement(id).is_some();
+    let is_due = |id: &&InstanceId| {
+        state.running_placement(id).is_some_and(|placement| {
+            // No moment is early enough for a stop timeout that exceeds the shutdown's, so that guest keeps the order.
+            let latest = Duration::from_millis(timeout_ms).checked_sub(placement.unit.stop_timeout());
+            due.contains(&id.vm) || latest.is_some_and(|latest| Duration::from_millis(elapsed_ms) >= latest)
+        })
+    };
     let stops: Vec<InstanceId> = remaining.iter().copied().filter(is_due).take(MAX_STOPS).cloned().collect();
     (!stops.is_empty()).then_some(ShutdownStep::Stop(stops))
 }

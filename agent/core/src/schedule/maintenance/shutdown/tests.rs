@@ -80,6 +80,20 @@ fn instances_stop_in_reverse_order_and_start_once_all_hosts_are_back() {
 }
 
 #[test]
+fn a_guest_with_a_long_stop_timeout_leaves_the_order_in_time() {
+    let slow = |name, seconds: u16| VmSpec { stop_timeout_seconds: seconds.try_into().ok(), ..vm(name, 1) };
+    let mut fixture = Fixture::of_nodes(3);
+    let app = ruled(vm("app", 1), json!({ "after": ["db", "endless"] }));
+    fixture.declare(&[("app", app), ("db", slow("db", 800)), ("endless", slow("endless", 1001))]);
+    fixture.converge();
+    fixture.propose(Command::BeginShutdown { timeout_seconds: 1000 });
+    assert_eq!(stopped_by(&mut fixture, 1), ["app-0"]);
+    assert_eq!(step(&mut fixture, 199), None);
+    assert_eq!(stopped_by(&mut fixture, 200), ["db-0"]);
+    assert_eq!(stopped_by(&mut fixture, 500), ["endless-0"]);
+}
+
+#[test]
 fn a_host_that_stays_off_delays_the_start_by_a_minute() {
     let mut fixture = powering_off();
     fixture.start_agent(1, NEXT_BOOT);
