@@ -16,7 +16,7 @@ const ACTIONS = {
     call: "SetAvailability",
     effect:
       "No new VMs will be placed on this host. Its VMs will migrate live if they can. " +
-      "The others will restart on another host, one at a time, or stay down if they cannot leave.",
+      "The others will restart on another host, or stay down if they cannot leave.",
     plan: "optional",
   },
   uncordon: {

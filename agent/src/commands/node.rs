@@ -80,11 +80,12 @@ Examples:
     },
     /// Drain a host: evacuate its VMs and wait until it is empty
     ///
-    /// Guests migrate live if they can. The others are stopped one at a time, and each then starts on another host, or
-    /// waits for capacity. A VM with replicated volumes moves to its standby. Pinned VMs stay down. So do VMs with
-    /// unreplicated volumes on the host, unless they have `volumes.moveOnDrain` or --with-volumes is given. At least
-    /// `minAvailable` replicas of a VM keep running (by default all but one), but the drain does not wait for replicas
-    /// that can run only on this host. Tasks run to completion. The host remains drained until `blixard node uncordon`.
+    /// Guests migrate live if they can. The others are stopped, by default four at a time, and each then starts on
+    /// another host, or waits for capacity. A VM with replicated volumes moves to its standby. Pinned VMs stay down. So
+    /// do VMs with unreplicated volumes on the host, unless they have `volumes.moveOnDrain` or --with-volumes is given.
+    /// At least `minAvailable` replicas of a VM keep running (by default all but one), but the drain does not wait for
+    /// replicas that can run only on this host. Tasks run to completion. The host remains drained until
+    /// `blixard node uncordon`.
     ///
     /// The command prints its plan first. On a terminal, it asks if a VM would stay down or lose its volumes.
     #[command(after_long_help = "\

@@ -8,4 +8,5 @@ pub mod reboots;
 pub(super) mod rollouts;
 pub mod routes;
 pub mod shutdown;
+mod stop_order;
 pub(super) mod stops;

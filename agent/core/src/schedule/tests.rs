@@ -1,3 +1,4 @@
+mod concurrent_drains;
 mod disks;
 mod maintenance;
 mod overcommit;

@@ -19,6 +19,10 @@ pub enum Invariant {
     MinAvailable,
     /// No drain leaves a VM down unless a plan said so.
     AnnouncedDowntime,
+    /// A drain stops at most `updatesPerHost` instances of a host at once.
+    Concurrency,
+    /// A drain stops a VM only after those on its host that list it in `after`.
+    StopOrder,
     /// No requested reboot takes the quorum away.
     Quorum,
     /// A host reboots only once per request, and never after a halt or a cancellation.
@@ -69,6 +73,8 @@ blixard_testkit::counters! {
         /// Voluntary stops of a replica that was serving.
         pub stops: u64,
         pub evictions: u64,
+        /// Evictions that began while another instance of the host was stopping.
+        pub concurrent_evictions: u64,
         /// Moves and restarts that the leader refused.
         pub refused: u64,
         pub reboots: u64,

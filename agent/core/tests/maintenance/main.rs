@@ -7,6 +7,7 @@
 
 mod data;
 mod deployments;
+mod evictions;
 mod history;
 mod holds;
 mod host;

@@ -30,6 +30,8 @@ pub enum Mutation {
     SkipsRequestCheck,
     /// A drain may leave any VM down, whatever its plan said.
     AcceptsAnyDowntime,
+    /// A drain stops all instances of its host at once.
+    EvictsAll,
     /// A host reboots as soon as it is empty.
     RebootsWithoutQuorumCheck,
     /// Resuming a rolling reboot queues all hosts again.
@@ -132,6 +134,14 @@ impl Mutation {
             Self::NeverReplaces if !state.nodes().keys().all(|node| state.is_alive(*node)) => {
                 decisions.retain(|decision| !matches!(decision, Command::Place { .. }));
             }
+            Self::EvictsAll if decisions.is_empty() => {
+                let drained = state.alive_nodes().filter(|node| state.is_evacuating(*node));
+                for id in drained.flat_map(|node| state.placed_on(node)) {
+                    let Some(placed) = state.running_placement(id) else { continue };
+                    let generation = placed.unit.generation;
+                    decisions.push(Command::Unplace { instance: id.clone(), generation, to: None });
+                }
+            }
             Self::NeverRelocates => decisions.retain(|decision| !is_relocation(decision)),
             Self::RelocatesAll if decisions.iter().any(is_relocation) => {
                 let Some(Command::DecideScheduling {
@@ -198,6 +208,13 @@ fn bugs_in_the_budget_are_detected() {
 fn unannounced_downtime_and_a_lost_quorum_are_detected() {
     assert_detected(Mutation::AcceptsAnyDowntime, Invariant::AnnouncedDowntime);
     assert_detected(Mutation::RebootsWithoutQuorumCheck, Invariant::Quorum);
+}
+
+#[test]
+fn a_drain_that_stops_too_many_instances_or_ignores_their_order_is_detected() {
+    for expected in [Invariant::Concurrency, Invariant::StopOrder] {
+        assert_violates(simulate_with_rules, SEEDS, Mutation::EvictsAll, expected);
+    }
 }
 
 #[test]

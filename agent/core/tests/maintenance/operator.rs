@@ -56,6 +56,7 @@ impl World {
         let mut manifest = Manifest::new(vms.collect()).expect("the VMs have different runners");
         manifest.cluster.scheduling = self.policy;
         manifest.cluster.adopt = self.adopt;
+        manifest.cluster.updates_per_host.0 = super::evictions::STOPS_PER_HOST;
         manifest
     }
 

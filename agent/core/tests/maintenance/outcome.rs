@@ -70,6 +70,7 @@ impl World {
                 (_, Some(DrainWait::StartOrder(vm))) => {
                     state.instances_of(vm).all(|(other, _)| !is_running(state, other))
                 }
+                (Some(placed), Some(DrainWait::StopOrder(first))) => state.placed_on(placed.node).any(|id| id == first),
                 (Some(placed), Some(DrainWait::Others)) => state.placed_on(placed.node).any(|other| other.vm != id.vm),
                 (_, Some(DrainWait::Copy | DrainWait::Migration | DrainWait::NotLive(_)) | None) => false,
             };

@@ -17,7 +17,9 @@ fn run_shard(part: u64) {
         let rare =
             [all.evictions, all.refused, all.reboots, all.failed_releases, all.probation_crashes, all.power_cycles];
         let checks = [all.changed_checks, all.failed_checks];
-        all.stops >= seeds && rare.iter().chain(&checks).all(|count| *count >= seeds / 100)
+        all.stops >= seeds
+            && all.concurrent_evictions >= seeds / 100
+            && rare.iter().chain(&checks).all(|count| *count >= seeds / 100)
     });
 }
 
@@ -28,6 +30,12 @@ fn predictions_hold_in_rare_histories_with_affinity_and_preemption() {
     for seed in [13_036, 16_955, 22_917] {
         check(simulate_with_rules, seed);
     }
+}
+
+/// In this history, a VM kept the last free CPU from the one that had to stop before it.
+#[test]
+fn the_stop_order_does_not_block_a_drain_with_little_capacity() {
+    check(simulate_with_rules, 657);
 }
 
 /// In this history, a halted rollout keeps a runner that an instance of another VM already runs.

@@ -403,6 +403,7 @@ impl World {
             decisions = pass.decide(&self.state, self.slice_budget);
         }
         self.mutation.change_decisions(&self.state, &mut decisions);
+        self.check_evictions(&decisions);
         self.check_decisions(&decisions);
         for decision in &decisions {
             self.check_rollout_decision(decision);

@@ -11,7 +11,7 @@ pub enum Availability {
     Active,
     /// Nothing new is placed on the node; its instances keep running.
     Cordoned,
-    /// Nothing new is placed on the node, and its instances move to other nodes one at a time.
+    /// Nothing new is placed on the node, and its instances move to other nodes.
     Draining,
     /// Like `Draining`, until the host has rebooted.
     Rebooting,

@@ -1,9 +1,14 @@
 //! Evictions from nodes that are drained, rebooted or removed.
 //!
-//! One instance per node stops at a time: first those that are down anyway, last those that will stay down, and
-//! otherwise by priority and size, so that the important ones get the free capacity. An instance that must wait does not hold up
-//! the others, but keeps its room if the wait is brief. An instance that no other node can run stops only if an operator has accepted its downtime; see
-//! [`drain_plan`](crate::predict::forecast::drain_plan). An instance that can migrate live does so instead.
+//! Up to `updatesPerHost` instances of a node stop at once: first those that are down anyway, last those that will stay
+//! down, and otherwise by priority and size, so that the important ones get the free capacity. An instance that must wait
+//! does not hold up the others, but keeps its room if the wait is brief. An instance that no other node can run stops
+//! only if an operator has accepted its downtime; see [`drain_plan`](crate::predict::forecast::drain_plan). An instance
+//! that can migrate live does so instead.
+//!
+//! A pass decides one eviction per node, so each decision sees the budget and the capacity that the earlier ones have
+//! left. An instance that is stopping counts as if it were on its next node. The decisions therefore do not depend on
+//! which guest shuts down first, and equal those of the plan.
 //!
 //! An instance with an affinity leaves right after its anchor. The instances of `everywhere` VMs may serve the others,
 //! so they stop last, and need no other node.
@@ -16,8 +21,9 @@ use blixard_model::types::{InstanceId, NodeId, VmName};
 
 use super::budget::{DisruptionBudgets, Shortfall};
 use super::migrations::{self, DrainMethod};
+use super::stop_order;
 use crate::schedule::placement::host_selection::Search;
-use crate::schedule::placement::neighbours::{anchors, desired_instances};
+use crate::schedule::placement::neighbours::{anchors, dependents, desired_instances};
 use crate::schedule::placement::{standbys, start_order, unfit_standbys};
 use crate::schedule::{LeaderClock, stop_for};
 use crate::state::{Instance, Placement, State};
@@ -41,6 +47,8 @@ pub enum DrainWait {
     Anchor(VmName),
     /// The instance would not start on its next node until this VM is ready.
     StartOrder(VmName),
+    /// This instance on the same node lists the VM in `after`, and must leave first.
+    StopOrder(InstanceId),
     /// The instance's VM runs on every host, and other instances are still on this one.
     Others,
 }
@@ -53,8 +61,10 @@ pub(crate) fn next_eviction(
     clock: LeaderClock,
 ) -> Option<Command> {
     let state = search.state;
-    let mut placed: Vec<_> = state.placed_on(node).filter_map(|id| Some((id, state.placement(id)?))).collect();
-    if placed.iter().any(|(_, placement)| placement.stopping) {
+    let on_node = state.placed_on(node).filter_map(|id| Some((id, state.placement(id)?)));
+    let (stopping, mut placed): (Vec<_>, Vec<_>) = on_node.partition(|(_, placement)| placement.stopping);
+    let is_at_limit = stopping.len() >= usize::from(state.settings().updates_per_host.0);
+    if is_at_limit || stopping.iter().any(|(id, _)| has_open_destination(state, id, node)) {
         return None;
     }
 
@@ -64,7 +74,7 @@ pub(crate) fn next_eviction(
     }
 
     placed.sort_by_cached_key(|(id, placement)| {
-        let priority = Reverse((state.priority_of(&id.vm), placement.request.memory_mib));
+        let priority = Reverse(stop_order::rank(state, &id.vm, placement));
         let awaits_anchor = awaited_anchor(state, id, node).is_some();
         let follows_now = !awaits_anchor && anchors(state, &id.vm).next().is_some();
         (awaits_anchor, !budget.is_down(id), state.accepts_downtime(node, &id.vm), !follows_now, priority)
@@ -80,6 +90,16 @@ pub(crate) fn next_eviction(
     }
 }
 
+/// Returns whether the next node of an instance that is stopping on `node` is decided only after its stop. The capacity
+/// that is left for further evictions is unknown until then.
+fn has_open_destination(state: &State, id: &InstanceId, node: NodeId) -> bool {
+    if state.instances()[id].next_node().is_some() {
+        return awaited_anchor(state, id, node).is_some();
+    }
+    let may_preempt = state.settings().scheduling.preemption && !state.runs_everywhere(&id.vm);
+    may_preempt && state.desired_spec(id).is_some_and(|spec| state.required_node(id, &spec).is_none())
+}
+
 /// Returns the first of the `placed` instances that may leave now, and how it leaves.
 fn choose_eviction<'a>(
     search: &mut Search<'_>,
@@ -87,40 +107,74 @@ fn choose_eviction<'a>(
     placed: Vec<(&'a InstanceId, &'a Placement)>,
     clock: LeaderClock,
 ) -> Option<(&'a InstanceId, &'a Placement, Eviction)> {
-    let mut last_resort = None;
+    let state = search.state;
+    let mut late = None;
+    let mut is_late_turn_taken = false;
+    let mut staying_down = Vec::new();
     let mut is_room_kept = false;
+    let mut is_room_kept_for_order = false;
     for (id, placement) in placed {
         match check(search, budget, id, placement, clock) {
             // An instance that stays down would use up the budget, or take the room, of those that can move.
-            Ok(Eviction::Stop(None)) if !budget.is_down(id) => {
-                last_resort.get_or_insert((id, placement, Eviction::Stop(None)));
+            Ok(Eviction::Stop(None)) if !budget.is_down(id) => staying_down.push((id, placement)),
+            Ok(eviction @ Eviction::Stop(_)) if leaves_late(state, &id.vm) && !budget.is_down(id) => {
+                if !is_late_turn_taken {
+                    late.get_or_insert((id, placement, eviction));
+                }
             }
             Ok(eviction) => return Some((id, placement, eviction)),
             // Those that overtake an instance must not take its room, or the outcome would depend on the guests' speed.
-            Err(wait) if is_brief(search.state, id, &wait, clock) => {
-                is_room_kept |= search.is_selected(id) || search.for_leaving(id).is_some();
+            Err(DrainWait::StopOrder(_)) if keep_room(search, id) => {
+                is_room_kept_for_order = true;
+                let predecessors = stop_order::predecessors(state, &id.vm, placement.node);
+                is_late_turn_taken |= predecessors.iter().all(|other| state.running_placement(other).is_none());
             }
+            Err(wait) if is_brief(state, id, &wait, clock) => is_room_kept |= keep_room(search, id),
             Err(_) => {}
         }
     }
+    if late.is_some() || is_room_kept {
+        return late;
+    }
 
-    if is_room_kept { None } else { last_resort }
+    // An instance that waits for the stop order may be waiting for one that stays down.
+    let (id, placement) =
+        staying_down.into_iter().find(|(id, _)| !is_room_kept_for_order || state.has_start_order(&id.vm))?;
+    Some((id, placement, Eviction::Stop(None)))
 }
 
-/// Returns whether an instance waits only for the migration of another, or for one that is starting.
+/// Returns whether the instances of `vm` stop only after the others that can move, although they get their room by
+/// priority. A VM that others list in `after` may have to wait, and this keeps its place in the order independent of
+/// how long. An anchor cannot be late, because its dependents need to know its next node.
+fn leaves_late(state: &State, vm: &VmName) -> bool {
+    !stop_order::awaiting_vms(state, vm).is_empty() && dependents(state, vm).is_empty()
+}
+
+/// Reserves capacity on another node for an instance that must wait. Returns whether there is any.
+fn keep_room(search: &mut Search<'_>, id: &InstanceId) -> bool {
+    search.is_selected(id) || search.for_leaving(id).is_some()
+}
+
+/// Returns whether an instance waits only for the migration of another, or for one that is moving or starting.
 fn is_brief(state: &State, id: &InstanceId, wait: &DrainWait, clock: LeaderClock) -> bool {
-    let is_starting = |other: &InstanceId| {
-        state.running_placement(other).is_some_and(|placement| {
+    let is_coming = |other: &InstanceId| match state.running_placement(other) {
+        Some(placement) => {
             matches!(placement.phase, InstancePhase::Starting | InstancePhase::Running)
                 && clock.elapsed_ms(placement.placed_at) < BRIEF_START_MS
-        })
+        }
+        None => state.instances().get(other).is_some_and(is_moving),
     };
     match wait {
         DrainWait::Migration => !state.is_migrating(id),
-        DrainWait::Budget(shortfall) => shortfall.is_temporary || is_starting(&shortfall.awaited),
-        DrainWait::StartOrder(vm) => desired_instances(state, vm).any(|(other, _)| is_starting(other)),
+        DrainWait::Budget(shortfall) => shortfall.is_temporary || is_coming(&shortfall.awaited),
+        DrainWait::StartOrder(vm) => desired_instances(state, vm).any(|(other, _)| is_coming(other)),
         _ => false,
     }
+}
+
+/// Returns whether an instance is stopping in order to start on a node that is already chosen.
+fn is_moving(instance: &Instance) -> bool {
+    instance.placement.as_ref().is_some_and(|placement| placement.stopping) && instance.next_node().is_some()
 }
 
 /// Returns the eviction from `node` that would be next if the disruption budget allowed it.
@@ -144,7 +198,7 @@ fn check(
     clock: LeaderClock,
 ) -> Result<Eviction, DrainWait> {
     let state = search.state;
-    if state.runs_everywhere(&id.vm) && state.placed_on(placement.node).any(|other| !state.runs_everywhere(&other.vm)) {
+    if state.runs_everywhere(&id.vm) && has_others_to_serve(state, placement.node) {
         return Err(DrainWait::Others);
     }
     let verdict = match migrations::departure(search, id, placement, clock) {
@@ -160,10 +214,19 @@ fn check(
     })
 }
 
-/// Returns a VM that the instance must be with, and that is still on `node` or between two nodes.
+/// Returns whether `node` has an instance that those of `everywhere` VMs must wait for. One that waits for the stop order
+/// does not count, because it may be waiting for them.
+fn has_others_to_serve(state: &State, node: NodeId) -> bool {
+    state
+        .placed_on(node)
+        .any(|id| !state.runs_everywhere(&id.vm) && stop_order::predecessors(state, &id.vm, node).is_empty())
+}
+
+/// Returns a VM that the instance must be with, and that is between two nodes, or on `node` without a next one.
 fn awaited_anchor<'a>(state: &'a State, id: &InstanceId, node: NodeId) -> Option<&'a VmName> {
-    let is_unsettled =
-        |(_, instance): (_, &Instance)| instance.placement.as_ref().is_none_or(|placed| placed.node == node);
+    let is_unsettled = |(_, instance): (_, &Instance)| {
+        instance.placement.as_ref().is_none_or(|placed| placed.node == node && !is_moving(instance))
+    };
     anchors(state, &id.vm)
         .find(|anchor| !state.runs_everywhere(anchor) && desired_instances(state, anchor).any(is_unsettled))
 }
@@ -181,7 +244,14 @@ fn check_stop(
         return Ok(None);
     }
 
+    // An instance that is down serves nobody. Its predecessors may even be waiting for it to become ready elsewhere.
     let state = search.state;
+    if let Some(&first) = stop_order::predecessors(state, &id.vm, placement.node).first()
+        && !budget.is_down(id)
+    {
+        return Err(DrainWait::StopOrder(first.clone()));
+    }
+
     let is_accepted = state.accepts_downtime(placement.node, &id.vm);
     let is_spared = !is_accepted && !placement.is_held && !state.runs_everywhere(&id.vm);
     if is_spared && let Some(vm) = start_order::unready_vm(state, id, placement.node, clock) {

@@ -67,7 +67,7 @@ impl State {
         })
     }
 
-    pub(super) fn has_start_order(&self, vm: &VmName) -> bool {
+    pub(crate) fn has_start_order(&self, vm: &VmName) -> bool {
         self.rules(vm).is_some_and(|rules| !rules.after.is_empty())
     }
 

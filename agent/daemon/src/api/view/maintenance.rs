@@ -44,6 +44,7 @@ pub fn drain(state: &State, id: &InstanceId, node: NodeId, wait: DrainWait) -> (
             let hint = format!("see `blixard explain {vm}`, or run {repeat} again to accept the downtime");
             (format!("{vm} to become ready (after)"), (!is_coming).then_some(hint))
         }
+        DrainWait::StopOrder(first) => (format!("{first} to leave first (after)"), None),
         DrainWait::Others => ("the other VMs to leave".to_owned(), None),
         DrainWait::NotLive(reason) => {
             let ErrorText { message, hint } = ErrorText::parse(&reason.to_string());

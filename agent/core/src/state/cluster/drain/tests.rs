@@ -67,17 +67,14 @@ fn a_cordoned_node_keeps_its_instances_and_gets_no_new_ones() {
 }
 
 #[test]
-fn a_drain_moves_one_instance_at_a_time() {
+fn a_drain_moves_all_instances_and_none_returns() {
     let mut fixture = running(&[("a", vm("a", 1)), ("b", vm("b", 1)), ("c", vm("c", 1)), ("d", vm("d", 1))]);
-    let mut left: Vec<_> = fixture.state.placed_on(NodeId(1)).map(ToString::to_string).collect();
+    let left: Vec<_> = fixture.state.placed_on(NodeId(1)).map(ToString::to_string).collect();
     assert_eq!(left.len(), 2);
     set(&mut fixture, 1, Availability::Draining);
-    while let Some(next) = left.first().cloned() {
-        fixture.run();
-        assert_eq!(stopping(&fixture), [&*next], "{left:?}");
-        fixture.report(&next, InstancePhase::Stopped);
-        left.remove(0);
-    }
+    fixture.run();
+    assert_eq!(stopping(&fixture), left);
+    fixture.obey();
     fixture.run();
     assert_eq!((fixture.state.workload_count(NodeId(1)), fixture.state.workload_count(NodeId(2))), (0, 4));
     set(&mut fixture, 1, Availability::Active);
@@ -222,12 +219,9 @@ fn a_drain_stops_replicas_with_volumes_that_cannot_run_elsewhere() {
     fixture.declare(&[("db", VmSpec { disk_mib: 10, ..vm("db", 2) })]);
     fixture.run();
     drain(&mut fixture, 1, Availability::Draining);
-    for gone in ["db-0", "db-1"] {
-        fixture.run();
-        assert_eq!(stopping(&fixture), [gone]);
-        assert_eq!(eviction_blocker(&fixture, &id("db-1")), None);
-        fixture.report(gone, InstancePhase::Stopped);
-    }
+    fixture.run();
+    assert_eq!(stopping(&fixture), ["db-0", "db-1"]);
+    fixture.obey();
     set(&mut fixture, 1, Availability::Active);
     fixture.run();
     assert_eq!(fixture.state.workload_count(NodeId(1)), 2);
@@ -239,11 +233,9 @@ fn a_drain_stops_pinned_replicas_that_cannot_run_elsewhere() {
     fixture.declare(&[("web", VmSpec { host: Some("node1".parse().unwrap()), ..vm("web", 2) })]);
     fixture.run();
     drain(&mut fixture, 1, Availability::Draining);
-    for gone in ["web-0", "web-1"] {
-        fixture.run();
-        assert_eq!(stopping(&fixture), [gone]);
-        fixture.report(gone, InstancePhase::Stopped);
-    }
+    fixture.run();
+    assert_eq!(stopping(&fixture), ["web-0", "web-1"]);
+    fixture.obey();
     fixture.run();
     assert_eq!(fixture.state.workload_count(NodeId(2)), 0);
 }
@@ -254,11 +246,9 @@ fn no_replica_waits_for_another_when_all_nodes_are_drained() {
     fixture.declare(&[("web", vm("web", 2))]);
     fixture.run();
     drain(&mut fixture, 1, Availability::Rebooting);
-    for gone in ["web-0", "web-1"] {
-        fixture.run();
-        assert_eq!(stopping(&fixture), [gone]);
-        fixture.report(gone, InstancePhase::Stopped);
-    }
+    fixture.run();
+    assert_eq!(stopping(&fixture), ["web-0", "web-1"]);
+    fixture.obey();
     fixture.start_agent(1, NEXT_BOOT);
     fixture.run();
     assert_eq!(fixture.state.workload_count(NodeId(1)), 2);
