@@ -63,7 +63,7 @@ pub(crate) fn next_eviction(
     let state = search.state;
     let on_node = state.placed_on(node).filter_map(|id| Some((id, state.placement(id)?)));
     let (stopping, mut placed): (Vec<_>, Vec<_>) = on_node.partition(|(_, placement)| placement.stopping);
-    let is_at_limit = stopping.len() >= usize::from(state.settings().updates_per_host.0);
+    let is_at_limit = stopping.len() >= max_stops(state, node);
     if is_at_limit || stopping.iter().any(|(id, _)| has_open_destination(state, id, node)) {
         return None;
     }
@@ -88,6 +88,20 @@ pub(crate) fn next_eviction(
             Some(stop_for(state, id, placement, to))
         }
     }
+}
+
+/// Returns how many instances of `node` may be stopping at once.
+///
+/// An affinity makes a VM leave before its dependents, and the stop order may demand the reverse. With both on a node, the
+/// order of the evictions would depend on which guest shuts down first, and no plan could predict the outcome.
+fn max_stops(state: &State, node: NodeId) -> usize {
+    let mut has_affinity = false;
+    let mut has_order = false;
+    for id in state.placed_on(node) {
+        has_affinity |= anchors(state, &id.vm).next().is_some() || !dependents(state, &id.vm).is_empty();
+        has_order |= state.has_start_order(&id.vm) || !stop_order::awaiting_vms(state, &id.vm).is_empty();
+    }
+    if has_affinity && has_order { 1 } else { state.settings().updates_per_host.0.into() }
 }
 
 /// Returns whether the next node of an instance that is stopping on `node` is decided only after its stop. The capacity
