@@ -202,8 +202,8 @@ in
         default = null;
         example = 1;
         description = ''
-          Maximum number of VMs that an update restarts concurrently on each host. If null, it is 4. A lower number
-          reduces host load when a nixpkgs update changes all VMs, but the rollout takes longer.
+          Maximum number of VMs that an update restarts, or a drain stops, concurrently on each host. If null, it is 4.
+          A lower number reduces host load when a nixpkgs update changes all VMs, but rollouts and drains take longer.
         '';
       };
       keepTasksSeconds = mkOption {

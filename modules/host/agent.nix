@@ -74,7 +74,8 @@ in
         Maximum time in seconds that a shutdown or reboot waits for this host's VMs and floating addresses to move.
         `blixard-drain.service` drains the host, and `blixard.service` uncordons it after the next boot, unless it was
         already cordoned or drained. Guests migrate live only in the first half of this time, and restart on other hosts
-        afterwards. If the value is 0, or the cluster has no quorum, no VM is moved. Remaining VMs stop with the host:
+        afterwards. A guest with automatic failover shuts down regardless of the disruption budget once only its
+        `stopTimeoutSeconds` remain, or at once if the cluster has no quorum. If the value is 0, no VM is moved, and
         those with automatic failover are killed without a guest shutdown. Servers that reboot at the same time wait for
         each other, up to this timeout, to preserve quorum.
       '';
