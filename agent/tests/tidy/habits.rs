@@ -7,6 +7,10 @@ use super::source::{Source, numbered};
 /// Files whose tests may sleep, and why: each looks again until a condition holds or its time is up. A file is
 /// identified by the end of its path.
 const MAY_SLEEP: &[(&str, &str)] = &[
+    (
+        "tests/scenarios/maintenance/a_host_that_goes_down_kills_no_guest/scenario.py",
+        "its guests take time to shut down",
+    ),
     ("consensus/slow.rs", "the sleep simulates a slow disk"),
     ("testkit/src/machine_load.rs", "a bench measures for a while, and looks again until a condition holds"),
     ("benches/volumes/process.rs", "waits until a server listens or a relay has reported"),

@@ -27,7 +27,8 @@ pub fn link_speed_mbit(channel: &Channel) -> Option<NonZeroU32> {
 
 /// Returns the limit in MiB/s between two hosts whose links have these speeds.
 pub fn default_limit_mib(source_mbit: Option<NonZeroU32>, target_mbit: Option<NonZeroU32>) -> NonZeroU32 {
-    let (Some(source_mbit), Some(target_mbit)) = (source_mbit, target_mbit) else { return UNKNOWN_LINK_MIB };
+    let Some(source_mbit) = source_mbit else { return UNKNOWN_LINK_MIB };
+    let Some(target_mbit) = target_mbit else { return UNKNOWN_LINK_MIB };
     let link_bytes = u64::from(source_mbit.min(target_mbit).get()) * 1_000_000 / 8;
     let limit_mib = u32::try_from((link_bytes * LINK_SHARE_PERCENT / 100) >> 20).expect("a MiB is more than a Mbit");
     // To QEMU, a limit of zero means that there is none.
