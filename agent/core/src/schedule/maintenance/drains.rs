@@ -151,9 +151,15 @@ fn choose_eviction<'a>(
         return late;
     }
 
-    // An instance that waits for the stop order may be waiting for one that stays down.
-    let (id, placement) =
-        staying_down.into_iter().find(|(id, _)| !is_room_kept_for_order || state.has_start_order(&id.vm))?;
+    // An instance that waits for the stop order may be waiting for one that stays down. Those without a start order go
+    // after it, unless nothing else is happening, because it may then be waiting for them indirectly.
+    let first = staying_down.first().copied()?;
+    let (id, placement) = match staying_down.into_iter().find(|(id, _)| state.has_start_order(&id.vm)) {
+        _ if !is_room_kept_for_order => first,
+        Some(awaited) => awaited,
+        None if state.placed_on(first.1.node).all(|id| state.running_placement(id).is_some()) => first,
+        None => return None,
+    };
     Some((id, placement, Eviction::Stop(None)))
 }
 
@@ -212,7 +218,7 @@ fn check(
     clock: LeaderClock,
 ) -> Result<Eviction, DrainWait> {
     let state = search.state;
-    if state.runs_everywhere(&id.vm) && has_others_to_serve(state, placement.node) {
+    if state.runs_everywhere(&id.vm) && state.placed_on(placement.node).any(|other| !state.runs_everywhere(&other.vm)) {
         return Err(DrainWait::Others);
     }
     let verdict = match migrations::departure(search, id, placement, clock) {
@@ -226,14 +232,6 @@ fn check(
         }
         _ => wait,
     })
-}
-
-/// Returns whether `node` has an instance that those of `everywhere` VMs must wait for. One that waits for the stop order
-/// does not count, because it may be waiting for them.
-fn has_others_to_serve(state: &State, node: NodeId) -> bool {
-    state
-        .placed_on(node)
-        .any(|id| !state.runs_everywhere(&id.vm) && stop_order::predecessors(state, &id.vm, node).is_empty())
 }
 
 /// Returns a VM that the instance must be with, and that is between two nodes, or on `node` without a next one.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use blixard_model::types::{InstanceId, NodeId, Priority, VmName};
 
+use crate::schedule::placement::neighbours::anchors;
 use crate::state::{Placement, State};
 
 /// Returns the instances that must leave `node` before `vm` stops there.
@@ -11,12 +12,20 @@ pub(super) fn predecessors<'a>(state: &'a State, vm: &VmName, node: NodeId) -> V
     let mut found = Vec::new();
     for other in awaiting_vms(state, vm) {
         // VMs that were created one by one can form a cycle, which has no order.
-        if !listed_vms(state, vm).contains(other) {
+        if can_leave_first(state, other) && !listed_vms(state, vm).contains(other) {
             let instances = state.instances_of(other).map(|(id, _)| id);
             found.extend(instances.filter(|id| state.placement(id).is_some_and(|placed| placed.node == node)));
         }
     }
     found
+}
+
+/// Returns whether all instances of `vm` can leave a node while the VMs that it lists in `after` are still there.
+///
+/// An `everywhere` VM stops last. A replica with an affinity cannot start before its anchor has moved, so the next replica
+/// would wait for the disruption budget forever.
+fn can_leave_first(state: &State, vm: &VmName) -> bool {
+    !state.runs_everywhere(vm) && (state.desired_replicas(vm) <= 1 || anchors(state, vm).next().is_none())
 }
 
 /// Returns the VMs that list `vm` in `after`.

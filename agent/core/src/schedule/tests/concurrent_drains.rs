@@ -147,8 +147,37 @@ fn the_stop_order_wins_over_the_rules_that_would_make_a_vm_leave_later() {
     for app in [follower, pinned(after("app", "db"))] {
         assert_eq!(rounds_of_drain(&[("app", app), ("db", vm("db", 1))]), ["app-0", "db-0"]);
     }
-    let everywhere = ruled(vm("app", 1), json!({ "after": ["db"], "everywhere": true }));
-    assert_eq!(rounds_of_drain(&[("app", everywhere), ("db", vm("db", 1))]), ["app-0", "db-0"]);
+}
+
+#[test]
+fn the_stop_order_yields_where_it_would_block_the_drain() {
+    let replicas = ruled(vm("app", 2), json!({ "after": ["db"], "affinity": ["db"] }));
+    assert_eq!(rounds_of_drain(&[("app", replicas), ("db", vm("db", 1))]), ["db-0", "app-0", "app-1"]);
+
+    let monitor = ruled(vm("monitor", 1), json!({ "after": ["db"], "everywhere": true }));
+    let vms = [("db", vm("db", 1)), ("monitor", monitor), ("pet", pinned(vm("pet", 1)))];
+    assert_eq!(rounds_of_drain(&vms), ["db-0 pet-0", "monitor-0"]);
+}
+
+#[test]
+fn no_mix_of_orders_affinities_and_replicas_blocks_a_drain() {
+    let names = ["a", "b", "c", "d", "e"];
+    for seed in 0..40 {
+        let mut random = Random::new(seed);
+        let mut vms = vec![("a", vm("a", 1)), ("pet", pinned(vm("pet", 1)))];
+        for (position, name) in names.into_iter().enumerate().skip(1) {
+            let [after, anchor] = [(); 2].map(|()| random.one_of(&names[..position]).unwrap());
+            let rules = [json!({}), json!({ "after": [after] }), json!({ "after": [after], "affinity": [anchor] })];
+            let replicas = random.one_of(&[1, 2]).unwrap();
+            vms.push((name, ruled(vm(name, replicas), rules[random.index(rules.len())].clone())));
+        }
+
+        let mut fixture = on_first_node(&vms, &[16, 16]);
+        drain(&mut fixture);
+        let stopped = rounds(&mut fixture);
+        let rules: Vec<_> = vms.iter().map(|(name, spec)| (name, spec.runners.len(), &spec.placement)).collect();
+        assert_eq!(fixture.state.placed_on(DRAINED).count(), 0, "seed {seed}: only {stopped:?} of {rules:?}");
+    }
 }
 
 #[test]
