@@ -27,6 +27,7 @@ const FAILED_DISK_TIMEOUT: Duration = PROBE_INTERVAL.saturating_add(Duration::fr
 impl Migrator {
     /// Returns the hypervisor's process and what its target must match, if the guest can migrate.
     pub(super) fn check(&self, order: &MigrationOrder) -> Result<(i32, GuestProfile), MigrationFailure> {
+        self.check_not_shutting_down()?;
         self.check_volumes(order)?;
 
         let pid = self.qemu().ok_or_else(|| MigrationFailure::Error("the guest is not running".to_owned()))?;
@@ -44,6 +45,15 @@ impl Migrator {
 
         let cpu = cpu_features(&mut monitor).map_err(failed)?;
         Ok((pid, GuestProfile { booted, cpu }))
+    }
+
+    /// Checks that the host's shutdown has not asked the guest to shut down. It would power off on the target, where its
+    /// restart policy might keep it down.
+    pub(super) fn check_not_shutting_down(&self) -> Result<(), MigrationFailure> {
+        if self.run_dir().vm_stops_with_host(&self.instance).exists() {
+            return Err(MigrationFailure::Error("the guest is shutting down with its host".to_owned()));
+        }
+        Ok(())
     }
 
     /// Checks that the volumes are not damaged, and that their file system works if they are copied.

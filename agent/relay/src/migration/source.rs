@@ -241,6 +241,7 @@ impl Migrator {
         if link.ordered_at.max(confirmed).until(ended_at) > QUORUM_TIMEOUT {
             return Err(MigrationFailure::NoQuorum);
         }
+        self.check_not_shutting_down()?;
         // A launcher that has missed the hold runs only after this QEMU has exited, which the next step would show.
         self.run_dir().vm_hold(&self.instance).write(&MigrationHold::Sent(order.attempt)).map_err(failed)?;
         let info = Info::query(&mut monitor).map_err(failed)?;

@@ -261,6 +261,16 @@ fn a_guest_that_does_not_converge_within_its_limits_is_cancelled() {
 }
 
 #[test]
+fn a_guest_that_shuts_down_with_its_host_stays_there() {
+    let mut pair = Pair::new();
+    pair.prepare_to_fail();
+    pair.source.run_dir.vm_stops_with_host(&instance()).write(&()).unwrap();
+    pair.send();
+    assert!(pair.source.wait_for_failure().contains("shutting down"));
+    assert_eq!((pair.source.state(), pair.source.is_held()), ("running", false));
+}
+
+#[test]
 fn a_requested_limit_overrides_the_setting_and_both_override_the_default() {
     // The loopback link has no speed, so the default is that for an unknown link.
     for (requested_mib, configured_mib, expected_mib) in [(5, 800, 5), (0, 800, 800), (0, 0, 100)] {
