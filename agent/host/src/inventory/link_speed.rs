@@ -9,7 +9,7 @@ use super::devices::{entries, uplinks, value};
 
 /// Returns the speed in Mbit/s that one connection through the interface `name` can reach, if that is known.
 ///
-/// If the connection may use any of several links, it is the speed of the slowest.
+/// If the connection may use any member of a bond, it is the speed of the slowest.
 pub fn physical_speed_mbit(classes: &Path, name: &str) -> Option<NonZeroU32> {
     let link = classes.join("net").join(name);
     // A VPN's tun or tap device reports a constant.
@@ -24,7 +24,12 @@ pub fn physical_speed_mbit(classes: &Path, name: &str) -> Option<NonZeroU32> {
     };
     lower.retain(|name| value(&classes.join("net").join(name), "carrier") == "1");
     let speeds: Option<Vec<_>> = lower.iter().map(|name| physical_speed_mbit(classes, name)).collect();
-    speeds?.into_iter().min()
+    let speeds = speeds?;
+
+    // A bridge may have a slow port for a single device, which says nothing about the way to another host.
+    let slowest = *speeds.iter().min()?;
+    let is_ambiguous = link.join("bridge").exists() && speeds.iter().any(|speed| *speed != slowest);
+    (!is_ambiguous).then_some(slowest)
 }
 
 /// Returns the links that may carry an interface's traffic to other hosts, or `None` if it does that itself.
@@ -57,7 +62,7 @@ mod tests {
     use super::*;
 
     /// Each link has its name, and its files as `NAME` or `NAME=CONTENT`. It has a carrier unless they say otherwise.
-    const LINKS: [(&str, &str); 20] = [
+    const LINKS: [(&str, &str); 21] = [
         ("gigabit", "device speed=1000"),
         ("fast", "device speed=25000"),
         ("faster", "device speed=40000"),
@@ -71,6 +76,7 @@ mod tests {
         ("vms", "bridge speed=10000 brif/tap0"),
         ("docker", "bridge speed=25000 brif/fast brif/veth1"),
         ("mixed", "bridge speed=1000 brif/gigabit brif/virtio"),
+        ("printer", "bridge speed=25000 brif/fast brif/port"),
         ("lacp", "speed=65000 lower_fast lower_faster lower_unplugged"),
         ("backup", "bonding/mode=active-backup bonding/active_slave=fast lower_fast lower_gigabit"),
         ("alb", "bonding/mode=balance-alb bonding/active_slave=fast lower_fast lower_gigabit"),
@@ -116,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_speed_is_unknown_unless_every_uplink_reports_one() {
-        assert_speeds(&["virtio", "tap0", "wg0", "vms", "mixed", "missing"].map(|link| (link, None)));
+    fn the_speed_is_unknown_unless_every_uplink_of_a_bridge_reports_the_same() {
+        assert_speeds(&["virtio", "tap0", "wg0", "vms", "mixed", "printer", "missing"].map(|link| (link, None)));
     }
 }
