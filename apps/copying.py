@@ -27,11 +27,17 @@ def copy_to_hosts(paths: dict[Host, list[str]], what: str, consequence: str) -> 
 
     copy_id = secrets.token_hex(8)
     receivers = {host: ImageReceiver(host, copy_id) for host in paths}
+
+    def complete(host: Host) -> None:
+        host.receive(paths[host], failures[host])
+        # The host's connection may expire while slower hosts are served.
+        receivers[host].close()
+
     try:
         on_each(paths, lambda host: receivers[host].expect(images_in(paths[host])))
         for image in sorted({image for receiver in receivers.values() for image in receiver.missing}):
             send_image(image, receivers, failures)
-        on_each(paths, lambda host: host.receive(paths[host], failures[host]))
+        on_each(paths, complete)
     finally:
         on_each(paths, lambda host: receivers[host].close())
 

@@ -113,8 +113,9 @@ class Host:
     @property
     def store(self) -> str:
         """Returns the URL of the host's store. Only root may import paths without a signature."""
-        program = "" if self.user == "root" else "?remote-program=sudo%20-n%20nix-daemon"
-        return f"ssh-ng://{self.user}@{self.bracketed}{program}"
+        program = "" if self.user == "root" else "&remote-program=sudo%20-n%20nix-daemon"
+        # With more connections, which are Determinate Nix's default, Nix fails beside a shared SSH connection.
+        return f"ssh-ng://{self.user}@{self.bracketed}?max-connections=1{program}"
 
     def receive(self, paths: list[str], failure: Failure, source: "Host | None" = None) -> None:
         """Copies store paths to the host, with their closures, from the workstation or through it from another host."""

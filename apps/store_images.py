@@ -112,6 +112,7 @@ class ImageReceiver:
     def close(self) -> None:
         """Removes the GC roots. If the host is unreachable, a later copy does that."""
         if self._has_directory:
+            self._has_directory = False
             with contextlib.suppress(Failure):
                 self._host.run("remove GC roots", self._script("close"), may_log_in=False)
 

@@ -175,7 +175,8 @@ class Hosts(LocalHostTest):
         self.assertEqual(receive.call_count, len(self.hosts))
 
     def test_each_failure_and_each_message_names_its_host(self):
-        self.program("nix", '[ $1 = copy ] || exit; case $5 in *.2) echo done ;; *) echo "$5 is full" >&2; exit 1 ;; esac')
+        self.program("nix", '[ $1 = copy ] || exit; '
+                            'case $5 in *.2[?]*) echo done ;; *) echo "${5%[?]*} is full" >&2; exit 1 ;; esac')
         self.assertRaisesRegex(Failure, "gamma: cannot copy its system; no host was switched", self.copy)
         self.assertLessEqual({"alpha: ssh-ng://root@192.0.2.1 is full", "gamma: ssh-ng://root@192.0.2.3 is full",
                               "beta: done", "error: alpha: cannot copy its system; no host was switched"},

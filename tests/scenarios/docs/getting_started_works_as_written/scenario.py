@@ -74,7 +74,7 @@ sed -n "s/\(.*\) answers, boot .*/$(cat {scratch}/greeting) from \1/p"
 "eval --json --file "*) exec {shutil.which("nix")} "$@" --store dummy:// ;;
 "build .#packages.x86_64-linux.hosts --json "*) ls facts-gamma.json hardware-gamma.nix > /dev/null
   echo '[{{"outputs": {{"out": "{scratch}/built"}}}}]' ;;
-"copy "*) [ "$(ssh "${{5#ssh-ng://}}" nix-store --add /srv/new)" = "$6" ] ;;
+"copy "*) store=${{5#ssh-ng://}}; [ "$(ssh "${{store%%[?]*}}" nix-store --add /srv/new)" = "$6" ] ;;
 *) exit 1 ;;
 esac
 """,
