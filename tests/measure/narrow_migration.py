@@ -23,7 +23,8 @@ def add_full_guest(host: Machine) -> str:
     data = host.succeed("cd /var/tmp; head -c 64M < <(yes) > data; nix-store --add data; rm data").strip()
     loaders = " ".join(f"-device loader,file={data},addr={at << 20},force-raw=on" for at in range(64, MEMORY_MIB, 64))
     options = f"-M microvm -accel tcg,tb-size=8 -m {MEMORY_MIB}M -nodefaults -display none -qmp unix:qmp.sock,server,nowait"
-    plain = add_stand_in_runner(host, "full", "qemu", f"exec {qemu} {options} {loaders}", 'kill "$MAINPID"')
+    plain = add_stand_in_runner(host, "full", "qemu", f"exec {qemu} -name full-0 {options} {loaders}",
+                                'kill "$MAINPID"')
     return str(add_changed_runner(host, plain, "rm share/microvm/vsock-cid"))
 
 
