@@ -53,7 +53,8 @@ pub fn simulate(seed: u64, mutation: Mutation) -> World {
         repair(&mut world);
     }
     heal_and_converge(&mut world);
-    if world.random.percent(50) {
+    // The seeds of each shard take turns, because chance can leave one of the two out of its ten histories.
+    if (seed / 4).is_multiple_of(2) {
         stalls::fail_over_while_disks_stall_in_turn(&mut world);
     } else {
         stalls::reboot_while_a_followers_disk_hangs(&mut world);
