@@ -53,7 +53,8 @@ with subtest("a larger size grows the image"):
     assert found() == "32 customers"
 
 with subtest("the hinted restart grows an image that is too small"):
-    alpha.succeed(f"rm {HOME}/found; truncate -s 8M {HOME}/data")
+    # The image is replaced, because the same file counts as truncated once the host has recorded its length.
+    alpha.succeed(f"cd {HOME}; rm found; cp -p data ../smaller; truncate -s 8M ../smaller; mv ../smaller data")
     follow_hint(alpha, wait_for_problem(alpha, "volume-too-small"), "vm restart")
     assert found() == "32 customers"
 
