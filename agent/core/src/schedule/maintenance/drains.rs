@@ -152,7 +152,7 @@ fn choose_eviction<'a>(
     }
 
     // An instance that waits for the stop order may be waiting for one that stays down. Those without a start order go
-    // after it, unless nothing else is happening, because it may then be waiting for them indirectly.
+    // after it while any stop is in progress. Otherwise it may be waiting for them indirectly.
     let first = staying_down.first().copied()?;
     let (id, placement) = match staying_down.into_iter().find(|(id, _)| state.has_start_order(&id.vm)) {
         _ if !is_room_kept_for_order => first,
