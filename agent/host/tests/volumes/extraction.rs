@@ -74,7 +74,7 @@ fn damaged_and_missing_pieces_are_listed_and_their_remains_are_kept() {
 
     let (extracted, data) = extract_from(&host, &image);
     assert_eq!((extracted.damaged, extracted.doubt), (vec![0..PIECE_BYTES, 2 * PIECE_BYTES..BYTES], None));
-    assert!(data.starts_with(b"second"), "the patch has this page");
+    assert!(data.starts_with(b"second"), "the patch has this sector");
     assert!(data[usize::try_from(2 * PIECE_BYTES).unwrap()..].starts_with(b"data"), "this precedes the damage");
 }
 

@@ -113,6 +113,22 @@ fn scattered_writes_cost_their_pages_until_a_quarter_of_a_piece_differs() {
 }
 
 #[test]
+fn a_few_changed_bytes_in_every_page_need_no_new_base() {
+    let (_dir, host) = new_host();
+    host.write("data.img", "data");
+    host.fill("data.img", 0..2, 1);
+    volume(&host).set_len(PIECE_BYTES).unwrap();
+    back_up(&host, 0);
+
+    for offset in (0..PIECE_BYTES).step_by(4096) {
+        volume(&host).write_all_at(b"a new row", offset).unwrap();
+    }
+    let (name, made) = back_up(&host, 0);
+    assert!(made.stored_bytes < PIECE_BYTES / 7, "{made:?}");
+    assert!(has_data(&host, &name, &fs::read(host.path("data.img")).unwrap()));
+}
+
+#[test]
 fn pieces_stay_raw_for_older_agents_and_later_backups_share_them() {
     let (_dir, mut host) = new_host();
     host.encoding = PieceEncoding::Raw;

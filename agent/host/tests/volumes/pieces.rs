@@ -41,14 +41,14 @@ pub fn assemble(image: &Path, length: usize) -> Vec<u8> {
             continue;
         }
 
-        let (bitmap, pages) = data.split_at(64);
-        let mut pages = pages.chunks(4096);
-        for (index, page) in piece.chunks_mut(4096).enumerate() {
+        let (bitmap, sectors) = data.split_at(512);
+        let mut sectors = sectors.chunks(512);
+        for (index, sector) in piece.chunks_mut(512).enumerate() {
             if bitmap[index / 8] >> (index % 8) & 1 == 1 {
-                page.copy_from_slice(pages.next().unwrap());
+                sector.copy_from_slice(sectors.next().unwrap());
             }
         }
-        assert_eq!(pages.next(), None);
+        assert_eq!(sectors.next(), None);
     }
     all
 }

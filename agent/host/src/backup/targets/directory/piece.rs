@@ -129,8 +129,8 @@ impl ImagePiece {
             }
             Part::Compressed | Part::Base => decompress(&stored, data),
             Part::Patch => {
-                let mut pages = Vec::new();
-                decompress(&stored, &mut pages).and_then(|()| patch::apply(&pages, data))
+                let mut sectors = Vec::new();
+                decompress(&stored, &mut sectors).and_then(|()| patch::apply(&sectors, data))
             }
         };
         read?;

@@ -66,7 +66,7 @@ impl DamagedImage<'_> {
 fn recover(piece: ImagePiece, directory: &Path, donor: ImagePiece, source: &Path) -> Option<Vec<u8>> {
     let mut data = donor.read(source).ok()?;
     if donor != piece {
-        // The piece's own patch may still have all the pages that have changed since.
+        // The piece's own patch may still have all the sectors that have changed since.
         piece.read_part(directory, Part::Patch, &mut data).ok()?;
     }
     piece.matches(&data).then_some(data)
