@@ -110,6 +110,7 @@ pub struct ApiService {
     starting: Arc<tokio::sync::Mutex<()>>,
     host_reports: watch::Sender<ReceivedReports>,
     volume_jobs_changed: Arc<Notify>,
+    volumes_listed: Arc<Notify>,
     /// The ids of this host's jobs that a status may show as unfinished.
     reported_jobs: watch::Sender<BTreeSet<String>>,
     /// Notified when the record of a volume job is written. Unset until a client waits for a job.
@@ -137,6 +138,7 @@ impl ApiService {
             forced_stops: ForcedStops::default(),
             host_reports: watch::Sender::default(),
             volume_jobs_changed: Arc::default(),
+            volumes_listed: Arc::default(),
             reported_jobs: watch::Sender::default(),
             job_records: Arc::default(),
             held_requests: long_poll::HeldRequests::default(),
@@ -175,6 +177,11 @@ impl ApiService {
     /// Returns the forced stops that this API has accepted, for the reconciler.
     pub fn forced_stops(&self) -> &ForcedStops {
         &self.forced_stops
+    }
+
+    /// Returns what is notified whenever a client lists the volumes, for the reconciler.
+    pub fn volumes_listed(&self) -> Arc<Notify> {
+        Arc::clone(&self.volumes_listed)
     }
 
     /// Enables requests about this host's instances.

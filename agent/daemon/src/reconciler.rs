@@ -18,7 +18,7 @@ use blixard_model::network::Directory;
 use blixard_model::refusal::RefusalReason;
 use blixard_model::types::{Hash, InstanceId, NodeId};
 use blixard_model::unit::{CrashLoop, Observed, UnitChange, UnitPhase, VmUnit};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
 mod attempts;
@@ -118,6 +118,7 @@ pub struct Parts {
     pub route_check: RouteCheck,
     pub directory: watch::Receiver<Directory>,
     pub pulse: Pulse,
+    pub volumes_listed: Arc<Notify>,
 }
 
 /// Reconciles this host's units with its placements until the agent stops.
@@ -125,8 +126,19 @@ pub struct Parts {
 /// Changes nothing until this node has applied everything acknowledged before the agent started, because an older state
 /// may lack VMs that legitimately run here.
 pub async fn run<U: HostUnits>(handle: Handle, units: Arc<U>, parts: Parts) {
-    let Parts { held, order, has_departed, forced_stops, liveness, relay, reboot, route_check, directory, pulse } =
-        parts;
+    let Parts {
+        held,
+        order,
+        has_departed,
+        forced_stops,
+        liveness,
+        relay,
+        reboot,
+        route_check,
+        directory,
+        pulse,
+        volumes_listed,
+    } = parts;
     loop {
         match handle.barrier().await {
             Ok(()) => break,
@@ -145,7 +157,7 @@ pub async fn run<U: HostUnits>(handle: Handle, units: Arc<U>, parts: Parts) {
         changes: handle.assignments(),
         unit_changes: units.changes(),
         cleanup: Cleanup::new(Arc::clone(&units), has_departed),
-        volumes: VolumeScanner::new(Arc::clone(&units)),
+        volumes: VolumeScanner::new(Arc::clone(&units), volumes_listed),
         order,
         lease: held,
         handle,

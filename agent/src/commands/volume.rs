@@ -295,7 +295,8 @@ async fn wait_until_reported(options: &WriteOptions, instance: &InstanceId, own:
         if begun.elapsed() > REPORT_TIMEOUT {
             return Ok(false);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        // The first request makes the agent look, and its report usually takes milliseconds.
+        tokio::time::sleep((begun.elapsed() / 2).min(POLL_INTERVAL)).await;
     }
     Ok(true)
 }

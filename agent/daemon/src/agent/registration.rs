@@ -88,6 +88,7 @@ pub fn start_reconciler<U: HostUnits, F>(
         order: StartOrder::default(),
         has_departed: has_departed(config.name(), api),
         forced_stops: api.forced_stops().clone(),
+        volumes_listed: api.volumes_listed(),
         liveness,
         relay: RelayLink::new(handle.clone(), run_dir.clone(), VolumeDir::new(&config.node.data_dir), boot),
         reboot: Reboot::new(JobDir::new(&run_dir)),

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use blixard_host::systemd::{HostUnits, UnitsError};
 use blixard_model::command::VolumeDirectory;
+use tokio::sync::Notify;
 
 use crate::disk_task::DiskTask;
 
@@ -17,6 +18,8 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct VolumeScanner<U> {
     units: Arc<U>,
+    /// Notified whenever a client lists the volumes.
+    listed: Arc<Notify>,
     /// The result of the last successful scan; `None` before the first.
     directories: Option<Vec<VolumeDirectory>>,
     /// When the directories had last changed as the last scan began.
@@ -26,9 +29,10 @@ pub struct VolumeScanner<U> {
 }
 
 impl<U: HostUnits> VolumeScanner<U> {
-    pub fn new(units: Arc<U>) -> Self {
+    pub fn new(units: Arc<U>, listed: Arc<Notify>) -> Self {
         Self {
             units,
+            listed,
             directories: None,
             scanned_change: None,
             next_scan: Instant::now(),
@@ -77,7 +81,8 @@ impl<U: HostUnits> VolumeScanner<U> {
     /// Returns once a directory has been added or removed since the last scan began, for example by an operator.
     pub async fn outdated(&self) {
         loop {
-            tokio::time::sleep(SCAN_INTERVAL).await;
+            // A command that has added a directory lists the volumes until it appears, and need not wait for the interval.
+            _ = tokio::time::timeout(SCAN_INTERVAL, self.listed.notified()).await;
             if self.units.directories_changed_at() != self.scanned_change {
                 return;
             }
@@ -88,15 +93,20 @@ impl<U: HostUnits> VolumeScanner<U> {
 #[cfg(test)]
 mod tests {
     use blixard_testkit::fake_units::FakeUnits;
+    use futures_util::FutureExt as _;
 
     use super::*;
 
     #[tokio::test]
-    async fn a_change_between_a_scan_and_the_wait_is_noticed() {
+    async fn a_change_after_a_scan_is_noticed_and_at_once_if_a_client_lists_the_volumes() {
         let units = FakeUnits::default();
-        let mut scanner = VolumeScanner::new(Arc::new(units.clone()));
+        let listed = Arc::new(Notify::new());
+        let mut scanner = VolumeScanner::new(Arc::new(units.clone()), Arc::clone(&listed));
         assert!(scanner.scan_if_due().await);
         units.state().directories_changed_at = Some(SystemTime::now());
         tokio::time::timeout(Duration::from_secs(60), scanner.outdated()).await.expect("the change is noticed");
+
+        listed.notify_one();
+        scanner.outdated().now_or_never().expect("the change is noticed at once");
     }
 }
