@@ -384,12 +384,12 @@ impl<U: HostUnits> Reconciler<U> {
         self.checks.set_targets(readiness);
         self.checks.liveness.set_targets(liveness);
 
-        // A failed live switch takes precedence over the check. If only units have failed, it is as advisory as the check.
-        let (failed_units, failed_switches): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut observed.unready).into_iter().partition(|(_, switch)| switch.serves.is_none());
+        // A failed live switch or a shutdown takes precedence over the check. Failed units are as advisory as the check.
+        let (failed_units, out_of_service): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut observed.unready).into_iter().partition(|(_, unready)| unready.serves.is_none());
         observed.unready = self.checks.unready().into_iter().chain(failed_units).collect();
         self.handle.read(|state, _| reconcile::ignore_advisory_checks(node, state, observed))?;
-        observed.unready.extend(failed_switches);
+        observed.unready.extend(out_of_service);
         self.liveness.enforce(self.checks.liveness.verdicts(), observed, &self.units);
 
         let starting = self.handle.read(|state, _| reconcile::starting(node, state, observed));

@@ -112,9 +112,11 @@ pub struct Systemd<N> {
     clocks: ClockSyncs,
 }
 
+const STOP_PREFIX: &str = "blixard-stop@";
+
 /// Returns the name of the unit that requests a guest's shutdown and waits for it.
 pub fn stop_unit(instance: &InstanceId) -> String {
-    format!("blixard-stop@{instance}.service")
+    format!("{STOP_PREFIX}{instance}.service")
 }
 
 /// Gives the installed VMs the configured group. A VM that systemd restarts would otherwise return its directory to the
@@ -143,6 +145,7 @@ impl<N: NixStore> Systemd<N> {
             VM_PREFIX,
             AUTO_PREFIX,
             TASK_PREFIX,
+            STOP_PREFIX,
             TAPS_UNIT,
             GUEST_MONITOR_UNIT,
             holds::backup::UNIT_PREFIX,

@@ -1,15 +1,17 @@
 //! Shuts down the guests that the drain of a host's shutdown has not moved in time.
 //!
 //! systemd kills a VM with automatic failover when it stops its unit, so such a guest must have shut down before the
-//! drain ends. The others get their whole stop timeout from their own units. Nothing here needs the agent or a quorum.
+//! drain ends. The others get their whole stop timeout from their own units, unless these are still starting. Nothing here
+//! needs the agent or a quorum.
 //!
 //! Every VM's unit already has a stop job, so systemd neither restarts it nor lets the agent start it. The agent reports
-//! the instance as down, and the drain then moves it without the disruption budget.
+//! the instance as unready, and the drain then moves it without the disruption budget.
 
 use std::process::Command;
 use std::time::Duration;
 
 use blixard_host::fence::is_suspended;
+use blixard_host::launcher::vm_unit;
 use blixard_host::run_dir::{FileError, RunDir};
 use blixard_host::systemd::stop_unit;
 use blixard_model::types::{Failover, InstanceId};
@@ -35,7 +37,7 @@ enum GuestShutdownError {
     Suspended,
 }
 
-/// Shuts down each guest with automatic failover once only its stop timeout remains before `deadline`, and waits for all
+/// Shuts down each guest that systemd would kill, once only its stop timeout remains before `deadline`, and waits for all
 /// of them. A guest continues to shut down if the future is dropped.
 pub async fn shut_down_by(run_dir: &RunDir, deadline: Instant) {
     let stops = run_dir.instances_with(RunDir::vm).into_iter().map(async |id| {
@@ -48,13 +50,14 @@ pub async fn shut_down_by(run_dir: &RunDir, deadline: Instant) {
 
 async fn shut_down_when_due(run_dir: &RunDir, id: &InstanceId, deadline: Instant) -> Result<(), GuestShutdownError> {
     let Some(installed) = run_dir.vm(id).read()? else { return Ok(()) };
-    if installed.unit.failover == Failover::Manual {
-        return Ok(());
-    }
 
     let left = deadline.saturating_duration_since(Instant::now());
     tokio::time::sleep(left.saturating_sub(installed.unit.stop_timeout())).await;
     if !run_dir.vm(id).exists() {
+        return Ok(());
+    }
+    // systemd runs a unit's own stop command only after the unit has reported that it has started.
+    if installed.unit.failover == Failover::Manual && !is_starting(&vm_unit(id, Failover::Manual)).await? {
         return Ok(());
     }
 
@@ -81,6 +84,13 @@ async fn shut_down(run_dir: &RunDir, id: &InstanceId) -> Result<(), GuestShutdow
         return Err(GuestShutdownError::Failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
     }
     Ok(())
+}
+
+async fn is_starting(unit: &str) -> std::io::Result<bool> {
+    let mut command = Command::new("systemctl");
+    command.args(["is-active", unit]);
+    let output = program::run(command, "", Keep::All, SYSTEMCTL_TIMEOUT).await?;
+    Ok(output.stdout.trim_ascii() == b"activating")
 }
 
 async fn await_suspension(id: &InstanceId) {

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use blixard_model::types::{InstanceId, TaskId};
-use blixard_model::unit::{CrashLoop, ExitRecord, Observed, ObservedTask, ObservedVm, UnitPhase};
+use blixard_model::unit::{CrashLoop, ExitRecord, Observed, ObservedTask, ObservedVm, UnitPhase, Unready};
 use futures_util::future::try_join_all;
 use serde::de::DeserializeOwned;
 use zbus::OwnedObjectPath;
@@ -158,6 +158,14 @@ fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
 
         if let Some(unready) = vm.installed.as_ref().and_then(|unit| switch::failed_switch(run_dir, unit)) {
             observed.unready.insert(instance.clone(), unready);
+        }
+
+        // The cluster has not ordered this stop. It must learn of it now, and take the guest out of its service.
+        if vm.phase == UnitPhase::Running && run_dir.vm_stops_with_host(instance).exists() {
+            let why = "the guest is shutting down with its host".to_owned();
+            observed
+                .unready
+                .insert(instance.clone(), Unready { why, was_ready: true, serves: Some(false), is_unreached: false });
         }
 
         if let Some(crash_loop) = read_crash_loop(run_dir, instance, vm.phase) {

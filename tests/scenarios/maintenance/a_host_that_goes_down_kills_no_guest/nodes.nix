@@ -1,8 +1,11 @@
 { cluster }:
+let
+  host.services.blixard.settings.resources.cpus = 4;
+in
 cluster {
   hosts = {
-    alpha = { };
-    beta = { };
-    gamma = { };
+    alpha = host;
+    beta = host;
+    gamma = host;
   };
 }

@@ -3,14 +3,14 @@
 import manifests
 
 hosts = [alpha, beta, gamma]
-GUEST = "trap 'sleep 1; echo {name} has shut down; exit 0' TERM; tail -f /dev/null & wait"
+GUEST = "trap 'sleep 3; echo {name} has shut down; exit 0' USR1; echo {name} has started; tail -f /dev/null & wait"
 DRAIN_SECONDS = 300
 
 
 def declared(name, replicas, **options):
     def add_runner(instance):
         run = GUEST.format(name=instance)
-        [runner] = {add_stand_in_runner(host, instance, "qemu", run, 'kill "$MAINPID"') for host in hosts}
+        [runner] = {add_stand_in_runner(host, instance, "qemu", run, 'kill -USR1 "$MAINPID"') for host in hosts}
         return runner
 
     runners = [add_runner(f"{name}-{replica}") for replica in range(replicas)]
@@ -33,7 +33,9 @@ with subtest("the VMs run"):
     wait_for_leases(alpha)
     # No replica of web counts as ready during this scenario, so the budget allows no stop.
     web = declared("web", 2, restart="never", minHealthySeconds=3600, stopTimeoutSeconds=DRAIN_SECONDS - 3)
-    apply(alpha, {"version": 1, "cluster": {"lease": "relaxed"}, "vms": {"db": declared("db", 1), "web": web}})
+    vms = {"db": declared("db", 1), "web": web}
+    wanted = {"version": 1, "cluster": {"lease": "relaxed"}, "vms": vms}
+    apply(alpha, wanted)
     [leaving, staying] = [host_of(instance, alpha) for instance in ["web-0", "web-1"]]
     kept = process(staying, "web-1")
 
@@ -43,13 +45,19 @@ with subtest("a guest that waits for the budget shuts down once only its stop ti
     assert process(staying, "web-1") == kept
     leaving.start()
     assert_has_shut_down(leaving, "web-0")
+    # The cluster has learnt of the shutdown when it began, and not only from the guest's exit.
+    leaving.succeed("journalctl --output=cat | sed '/web-0 has shut down/q' | grep 'web-0.*change=stop'")
 
-with subtest("without a quorum, a guest shuts down at once"):
+with subtest("without a quorum, a guest shuts down at once, also one with manual failover that is still booting"):
     wait_for_cluster(hosts)
     last = host_of("db-0", alpha)
+    vms["slow"] = declared("slow", 1, failover="manual", notifies=True, host=last.name)
+    apply(alpha, wanted)
+    last.wait_until_succeeds("journalctl --grep 'slow-0 has started'", timeout=MAX_WAIT)
     for host in hosts:
         if host is not last:
             host.crash()
     last.shutdown()
     last.start()
     assert_has_shut_down(last, "db-0")
+    assert_has_shut_down(last, "slow-0")

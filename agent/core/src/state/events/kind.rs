@@ -51,7 +51,7 @@ pub enum InstanceEvent {
     Stopped,
     /// The instance is known to have stopped, although its node has not reported that.
     Lost(LostReason),
-    /// The instance is running, but its readiness check or live update failed.
+    /// The instance is running, but its readiness check or live update failed, or it is shutting down with its host.
     Unready,
     /// The instance is ready again.
     Ready,
@@ -365,7 +365,7 @@ impl InstanceEvent {
             }
             Self::Stopping(because) => because.to_string(),
             Self::Lost(because) => because.to_string(),
-            Self::Unready => "readiness check or live update failed".to_owned(),
+            Self::Unready => "readiness check or live update failed, or the host is shutting down".to_owned(),
             Self::Ready => "the guest is ready again".to_owned(),
             Self::Started | Self::Stopped => String::new(),
         }
