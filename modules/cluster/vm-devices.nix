@@ -69,8 +69,8 @@ in
       default = false;
       description = ''
         Whether to take a snapshot of each replica's volumes before it first runs a changed configuration, so that
-        `blixard vm rollback --volumes` can undo the update. Without reflinks, a replica that restarts is down while its
-        volumes are copied. The update fails if the host has no room for the snapshot.
+        `blixard vm rollback --volumes` can undo the update. Without reflinks, the update first copies the volumes, and
+        only a QEMU guest keeps running meanwhile. The update fails if the host has no room for the snapshot.
       '';
     };
     keepInterfaceNames = mkOption {

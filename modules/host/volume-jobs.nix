@@ -74,8 +74,19 @@ in
       in
       unit // { serviceConfig = import ../lib/builds-views.nix unit.serviceConfig; };
 
+    # The agent waits for this before it stops a VM, so that the next unit reads only what has changed since.
+    "blixard-snapshot-base@" = recursiveUpdate (job "Snapshot of Blixard VM %i before its stop") {
+      serviceConfig = {
+        Type = "oneshot";
+        ExecStart = "${command} before-stop %i";
+      };
+    };
+
     # The agent waits for this before it starts a VM with a new runner.
     "blixard-snapshot@" = recursiveUpdate (job "Snapshot of Blixard VM %i before its update") {
+      # A base that the agent no longer waits for would keep the snapshots locked.
+      conflicts = [ "blixard-snapshot-base@%i.service" ];
+      after = [ "blixard-snapshot-base@%i.service" ];
       serviceConfig = {
         Type = "oneshot";
         ExecStart = "${command} before-update %i";

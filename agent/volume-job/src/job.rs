@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use blixard_daemon::config::Config;
 use blixard_host::account::{AccountError, AccountIds, KVM_GROUP};
+use blixard_host::backup::capture::final_changes::FinalChanges;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl, RunState};
 use blixard_host::backup::operation::Operation;
@@ -194,6 +195,10 @@ impl VolumeJobRun {
 impl GuestControl for VolumeJobRun {
     fn state(&self) -> RunState {
         RunState::of(&self.run_dir, &self.instance)
+    }
+
+    fn final_changes(&self) -> FinalChanges {
+        self.run_dir.vm_final_changes(&self.instance).read().ok().flatten().unwrap_or_default()
     }
 
     fn account(&self) -> Result<AccountIds, AccountError> {

@@ -32,8 +32,16 @@ pub struct LocalOptions {
     /// The backup directory, in place of a configured target.
     pub directory: Option<PathBuf>,
     pub next_within: Option<Duration>,
-    /// Whether a snapshot is the one that precedes an update.
-    pub before_update: bool,
+    /// The role of a snapshot that precedes an update.
+    pub update: Option<UpdateSnapshot>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum UpdateSnapshot {
+    /// It is taken before a guest stops, and only shortens the final one.
+    Base,
+    /// It has the data that a rollback restores.
+    Final,
 }
 
 /// A job that has its record, and has not begun. Its constructors must be called in a Tokio runtime.

@@ -32,6 +32,10 @@ class Monitor:
             self._read()
         return self._events.pop(name)
 
+    def close(self) -> None:
+        self._lines.close()
+        self._socket.close()
+
     def _read(self) -> dict[str, Any]:
         message: dict[str, Any] = json.loads(self._lines.readline())
         if "event" in message:

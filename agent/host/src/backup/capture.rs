@@ -12,6 +12,7 @@
 
 pub mod bitmaps;
 pub mod exported_disk;
+pub mod final_changes;
 mod freeze;
 pub mod qemu_snapshot;
 
@@ -54,6 +55,8 @@ pub struct Capture<'a> {
     /// The state in which the guest must stay until the capture is finished.
     state: Option<RunState>,
     snapshot: Option<QemuSnapshot>,
+    /// The changed pieces of each image of a stopped guest, as far as they are known.
+    final_changes: BTreeMap<String, BTreeSet<u64>>,
     has_paused: bool,
     /// The freeze of a guest that is paused, and so cannot be thawed yet.
     freeze: Option<Freeze>,
@@ -115,6 +118,7 @@ impl<'a> Capture<'a> {
             frozen: BTreeMap::new(),
             state: None,
             snapshot: None,
+            final_changes: BTreeMap::new(),
             has_paused: false,
             freeze: None,
             warnings: Vec::new(),
@@ -140,6 +144,16 @@ impl<'a> Capture<'a> {
             let is_exported = capture.snapshot.as_ref().is_some_and(|snapshot| snapshot.has(image));
             if !is_exported {
                 capture.frozen.insert(image.clone(), last_change(file));
+            }
+        }
+
+        // This comes last, so that `finish` notices any write that is too late for the record's own check.
+        if capture.state == Some(RunState::Stopped)
+            && let Some(base) = tracking.and_then(|tracking| tracking.base.as_ref())
+        {
+            let recorded = guest.final_changes();
+            for (image, file) in &capture.files {
+                capture.final_changes.extend(recorded.since(base, image, file).map(|pieces| (image.clone(), pieces)));
             }
         }
 
@@ -230,9 +244,12 @@ impl<'a> Capture<'a> {
         }
     }
 
-    /// See [`QemuSnapshot::changed_pieces`].
+    /// Returns the offsets of the pieces of `image` that have changed since the base, or `None` if that is unknown.
     pub fn changed_pieces(&self, image: &str) -> Option<BTreeSet<u64>> {
-        self.snapshot.as_ref()?.changed_pieces(image)
+        match &self.snapshot {
+            Some(snapshot) => snapshot.changed_pieces(image),
+            None => self.final_changes.get(image).cloned(),
+        }
     }
 
     /// Returns an image's own file, if nothing writes to it.

@@ -44,6 +44,9 @@ pub struct BackupMetadata {
     /// Whether this is a snapshot that was taken automatically before an update.
     #[serde(default)]
     pub before_update: bool,
+    /// Whether this is a snapshot of a running guest that only serves as the base for the one before its update.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub before_stop: bool,
     /// The cluster that made a backup; see [`super::lineage`]. Absent for a snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterId>,

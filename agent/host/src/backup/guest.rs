@@ -2,6 +2,7 @@
 
 use blixard_model::types::{InstanceId, NodeName};
 
+use super::capture::final_changes::FinalChanges;
 use crate::account::{AccountError, AccountIds};
 use crate::fence::processes_of;
 use crate::hypervisor::holds::Holds;
@@ -20,6 +21,9 @@ pub enum RunState {
 
 pub trait GuestControl {
     fn state(&self) -> RunState;
+
+    /// Returns what the guest had changed when it last powered off.
+    fn final_changes(&self) -> FinalChanges;
 
     /// Returns whether a quorum confirms that the instance's volumes are those on this host.
     fn is_home(&self) -> bool;

@@ -154,6 +154,7 @@ impl Operation<'_> {
             allocated_bytes: Some(allocated),
             runner: note.runner,
             before_update: false,
+            before_stop: false,
             cluster: None,
             incremental: None,
             generation,

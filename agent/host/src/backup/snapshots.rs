@@ -3,8 +3,10 @@
 use blixard_model::types::StorePath;
 
 use super::capture::CapturePurpose;
+use super::capture::qemu_snapshot::QemuSnapshot;
 use super::catalog::{Backup, BackupMetadata, Catalog};
 use super::error::OperationError;
+use super::guest::RunState;
 use super::operation::{Made, Operation};
 use super::snapshot_index::Listings;
 use super::targets::directory::{DirectoryStore, is_snapshot_name};
@@ -13,6 +15,7 @@ use super::targets::{BackupStore as _, Reuse};
 /// Maximum number of snapshots of an instance. One before an update is taken even beyond it.
 pub const MAX_SNAPSHOTS: usize = 100;
 const BEFORE_UPDATE_PREFIX: &str = "before-update-";
+const BEFORE_STOP_PREFIX: &str = "before-stop-";
 
 impl Operation<'_> {
     pub fn snapshots(&self) -> DirectoryStore {
@@ -79,6 +82,31 @@ impl Operation<'_> {
         remaining
     }
 
+    /// Takes a snapshot of the running guest, so that the one [after its stop](Self::snapshot_before_update) reads only
+    /// what has changed. Returns `None` if that one could not build on it, or is a clone.
+    ///
+    /// # Errors
+    /// No snapshot was taken, or an earlier base cannot be removed.
+    pub fn snapshot_before_stop(&self) -> Result<Option<Made>, OperationError> {
+        let mut store = self.snapshots();
+        let catalog = store.open_for_writing(self.progress)?;
+        if !store.is_incremental(self.encoding) || !self.is_captured_without_pause()? {
+            return Ok(None);
+        }
+
+        let name = catalog.free_name(self.now, BEFORE_STOP_PREFIX);
+        let made = self.add_snapshot(&mut store, &catalog, &name, |metadata| metadata.before_stop = true)?;
+        let pruned = self.prune_update_snapshots(&mut store, None, Some(&name));
+        self.index_own_snapshots();
+        pruned.map(|()| Some(made))
+    }
+
+    /// Returns whether the guest runs, and would keep running while its volumes are copied.
+    fn is_captured_without_pause(&self) -> Result<bool, OperationError> {
+        let RunState::Running { qmp_socket: Some(socket) } = self.guest.state() else { return Ok(false) };
+        Ok(QemuSnapshot::is_possible(&self.volumes.path(&self.instance.to_string()), &socket)?)
+    }
+
     /// Takes the snapshot that precedes an update. Of the earlier ones, keeps only the one that a rollback to
     /// `rollback_runner` needs, or all if that runner is unknown.
     ///
@@ -99,7 +127,9 @@ impl Operation<'_> {
 
         // The space is freed first, because the VM cannot start without the new snapshot. The base usually saves more
         // space than it takes, so it goes only if the snapshot fails beside it.
-        let spared = base_in(&before).filter(|base| base.metadata.before_update).map(|base| base.name);
+        let spared = base_in(&before)
+            .filter(|base| base.metadata.before_update || base.metadata.before_stop)
+            .map(|base| base.name);
         let made = match attempt(spared) {
             Err(_) if spared.is_some() && self.progress.check().is_ok() => attempt(None)?,
             made => made?,
@@ -112,21 +142,23 @@ impl Operation<'_> {
         Ok(made)
     }
 
-    /// Removes the snapshots from before updates, except the `spared` one and the one for `rollback_runner`. Removes
-    /// none if that runner is unknown.
+    /// Removes the snapshots from before updates, except the `spared` one and the one for `rollback_runner`. If that
+    /// runner is unknown, removes only bases.
     fn prune_update_snapshots(
         &self,
         store: &mut DirectoryStore,
         rollback_runner: Option<&StorePath>,
         spared: Option<&str>,
     ) -> Result<(), OperationError> {
-        let Some(runner) = rollback_runner else { return Ok(()) };
         let catalog = store.catalog(self.progress)?;
 
-        let needed = [spared, snapshot_for(&catalog, runner).map(|snapshot| snapshot.name)];
+        let for_rollback = rollback_runner.and_then(|runner| snapshot_for(&catalog, runner));
+        let needed = [spared, for_rollback.map(|snapshot| snapshot.name)];
+        let is_expendable =
+            |metadata: &BackupMetadata| metadata.before_stop || metadata.before_update && rollback_runner.is_some();
         let surplus: Vec<_> = catalog
             .backups()
-            .filter(|snapshot| snapshot.metadata.before_update && !needed.contains(&Some(snapshot.name)))
+            .filter(|snapshot| is_expendable(snapshot.metadata) && !needed.contains(&Some(snapshot.name)))
             .filter_map(|snapshot| catalog.get(snapshot.name))
             .collect();
         store.remove(&surplus, self.progress)

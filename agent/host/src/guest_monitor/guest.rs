@@ -22,7 +22,8 @@ use crate::account::{AccountIds, KVM_GROUP};
 use crate::fence::processes_of;
 use crate::hypervisor::ControlSocket;
 use crate::hypervisor::holds::{Hold, Holds};
-use crate::hypervisor::qmp::Monitor;
+use crate::hypervisor::power_off_pause;
+use crate::hypervisor::qmp::{Monitor, MonitorError};
 use crate::process::oldest;
 use crate::run_dir::{InstalledVm, RunDir};
 use crate::runner::Runner;
@@ -118,6 +119,8 @@ struct MonitoredGuest<'a> {
     image: ImageWatch,
     /// Absent if the guest has no channel for qemu-guest-agent.
     freeze: Option<FreezeWatch>,
+    /// Whether the last poll has found QEMU paused at its guest's power-off.
+    was_powered_off: bool,
 }
 
 impl<'a> MonitoredGuest<'a> {
@@ -130,6 +133,7 @@ impl<'a> MonitoredGuest<'a> {
             limiter: Limiter::default(),
             image: ImageWatch::new(Runner::of(&installed.unit.runner)),
             freeze: Runner::of(&installed.unit.runner).has_guest_agent().then(FreezeWatch::default),
+            was_powered_off: false,
         }
     }
 
@@ -137,6 +141,8 @@ impl<'a> MonitoredGuest<'a> {
         let Some(mut monitor) = self.log.check(MonitorStep::Connect, access.connect()) else { return };
         let facts = self.gather(&mut monitor, round);
         self.apply(&mut monitor, &facts);
+        let ended = self.end_abandoned_pause(&mut monitor);
+        self.log.check(MonitorStep::EndPause, ended);
         // The remaining steps access file systems, which may hang.
         drop(monitor);
         if let Some(stalled) = &facts.stalled {
@@ -185,6 +191,18 @@ impl<'a> MonitoredGuest<'a> {
         if let Some(counters) = facts.counters {
             self.log.check(MonitorStep::RecordIo, self.run_dir.vm_disk_io(id).write(&self.limiter.io_record(counters)));
         }
+    }
+
+    /// Ends a QEMU that a killed launcher has left [paused at the power-off](power_off_pause).
+    fn end_abandoned_pause(&mut self, monitor: &mut Monitor) -> Result<(), MonitorError> {
+        let may_pause = self.run_dir.vm_final_changes(&self.installed.unit.instance).exists();
+        let is_powered_off = may_pause && power_off_pause::has_powered_off(monitor)?;
+        // A launcher needs much less than one interval, so a pause that two polls have found has none.
+        if is_powered_off && self.was_powered_off {
+            power_off_pause::quit(monitor);
+        }
+        self.was_powered_off = is_powered_off;
+        Ok(())
     }
 
     /// Applies the limits that are installed now, which may have changed since the start.

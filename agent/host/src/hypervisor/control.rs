@@ -94,6 +94,11 @@ impl ControlSocket {
         sent.map(drop).map_err(io::Error::other)
     }
 
+    /// Returns the process that names the socket.
+    pub(super) const fn pid(&self) -> Pid {
+        self.pid
+    }
+
     pub(super) fn is_qmp(&self) -> bool {
         self.protocol == Protocol::Qmp
     }

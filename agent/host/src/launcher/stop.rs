@@ -70,7 +70,8 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
         eprintln!("blixard launcher: cannot ensure that {id} is resumed before shutdown: {error}");
     }
 
-    let outcome = shut_down(&installed, pid, &main, deadline);
+    let final_changes = File::options().write(true).open(run_dir.vm_final_changes(id)).ok();
+    let outcome = shut_down(&installed, pid, &main, final_changes.as_ref(), deadline);
     let cause = *outcome.as_ref().unwrap_or(&ExitCause::NoShutdownRequest);
     if cause != ExitCause::Shutdown {
         eprintln!("blixard launcher: {id}: {cause}");
@@ -118,7 +119,13 @@ fn wait_error(pid: Pid) -> impl Fn(io::Error) -> LauncherError {
 }
 
 /// Drops privileges to the VM user, and shuts the guest down.
-fn shut_down(installed: &InstalledVm, pid: Pid, main: &OwnedFd, deadline: Instant) -> Result<ExitCause, LauncherError> {
+fn shut_down(
+    installed: &InstalledVm,
+    pid: Pid,
+    main: &OwnedFd,
+    final_changes: Option<&File>,
+    deadline: Instant,
+) -> Result<ExitCause, LauncherError> {
     AccountIds::lookup(&installed.account, Some(account::KVM_GROUP))
         .and_then(|ids| ids.drop_privileges())
         .map_err(|source| LauncherError::Account { name: installed.unit.instance.to_string(), source })?;
@@ -129,6 +136,7 @@ fn shut_down(installed: &InstalledVm, pid: Pid, main: &OwnedFd, deadline: Instan
         pid,
         main,
         processes: &|| processes_of(&installed.unit.instance),
+        final_changes,
     };
     hypervisor.shut_down(deadline).map_err(|error| match error {
         ShutdownError::Execute { program, source } => LauncherError::Execute { program, source },

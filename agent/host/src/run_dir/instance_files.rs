@@ -12,6 +12,7 @@ use blixard_model::types::{Generation, InstanceId, StorePath};
 use blixard_model::unit::ExitRecord;
 
 use super::{ChosenRunner, FileError, InstalledVm, Raw, RunDir, RunFile, remove};
+use crate::backup::capture::final_changes::FinalChanges;
 use crate::confinement::Gap;
 use crate::guest_monitor::guest_io::IoRecord;
 use crate::guest_monitor::image::ImageFault;
@@ -74,6 +75,8 @@ instance_files! {
     vm_store_share: Raw = "store-share", Explicit;
     /// The `EnvironmentFile=` of the unit that shares directories.
     vm_directory_shares: Raw = "directory-shares", Explicit;
+    /// The agent creates it before the stop that precedes a snapshot, the launcher fills it, and the next start removes it.
+    vm_final_changes: FinalChanges = "final-changes", Explicit;
 
     /// Exists until the launcher has passed its last check for a revoked start.
     vm_revocable: () = "revocable", Hypervisor;

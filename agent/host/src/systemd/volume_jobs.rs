@@ -6,7 +6,8 @@ use blixard_model::runner_history::DataPlace;
 use blixard_model::types::{InstanceId, StorePath};
 use blixard_model::unit::{VmUnit, Volumes};
 
-use super::{Systemd, UnitsError};
+use super::{Systemd, UnitsError, file_error};
+use crate::backup::capture::final_changes::FinalChanges;
 use crate::files::probe::Condition;
 use crate::guest_monitor::file_systems::FileSystems;
 use crate::run_dir;
@@ -16,6 +17,8 @@ use crate::volumes::{VolumeDir, VolumesError};
 
 /// Prefix of the unit that snapshots an instance's volumes before an update.
 const SNAPSHOT_PREFIX: &str = "blixard-snapshot@";
+/// Prefix of the unit that takes the base for that snapshot, while the guest still runs.
+const SNAPSHOT_BASE_PREFIX: &str = "blixard-snapshot-base@";
 const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<N> Systemd<N> {
@@ -50,7 +53,45 @@ impl<N> Systemd<N> {
             histories.confirm(&unit, DataPlace::Volumes(volumes.since))
         })
         .await?;
-        self.snapshot_before_update(vm).await
+        self.snapshot_before_update(vm).await?;
+        run_dir::remove(&self.run_dir.vm_final_changes(&vm.instance)).map_err(file_error(&vm.instance.to_string()))
+    }
+
+    /// Returns whether a QEMU guest has yet to stop for `vm`, which asks for a snapshot. Reads nothing on the volumes' disk.
+    pub(super) fn stops_for_snapshot(&self, vm: &VmUnit) -> bool {
+        let instance = &vm.instance;
+        let Ok(Some(installed)) = self.run_dir.vm(instance).read() else { return false };
+        // A restore has locked the volumes, and replaces them before the snapshot.
+        let is_restoring = self.run_dir.volume_replacement(instance).exists();
+        let is_stopping = self.run_dir.vm_run(instance).stop().exists();
+        installed.unit.runner != vm.runner
+            && Runner::of(&installed.unit.runner).uses_hypervisor("qemu")
+            && Runner::of(&vm.runner).snapshots_before_update()
+            && !is_restoring
+            && !is_stopping
+    }
+
+    /// Takes a snapshot of the running guest, and tells the launcher to record what changes until the power-off. After any
+    /// failure, the snapshot before the update merely reads all data.
+    pub(super) async fn snapshot_before_stop(&self, vm: &VmUnit) {
+        if !self.is_snapshot_due(vm) {
+            return;
+        }
+        let instance = &vm.instance;
+        if let Err(error) = self.run_volume_unit(format!("{SNAPSHOT_BASE_PREFIX}{instance}.service")).await {
+            tracing::warn!(%instance, error = blixard_sys::error_chain(&error), "cannot take a snapshot before a stop");
+        }
+        if let Err(error) = self.run_dir.vm_final_changes(instance).write(&FinalChanges::default()) {
+            tracing::warn!(%instance, error = blixard_sys::error_chain(&error), "cannot track a guest's final changes");
+        }
+    }
+
+    /// Returns whether `vm` asks for a snapshot, and its volumes were last used by another runner.
+    fn is_snapshot_due(&self, vm: &VmUnit) -> bool {
+        let Some(note) = self.volumes.read_note(&vm.instance.to_string()) else { return false };
+        note.runner.as_ref() != Some(&vm.runner)
+            && !note.volumes.is_empty()
+            && Runner::of(&vm.runner).snapshots_before_update()
     }
 
     /// Creates the directory in which a VM's unit makes its working directory.
@@ -61,14 +102,14 @@ impl<N> Systemd<N> {
         self.with_volumes(create).await
     }
 
-    /// Takes a snapshot if the VM asks for one and its volumes were last used by another runner. Records the new runner.
+    /// Takes a snapshot if one is due, and records the new runner.
     pub(super) async fn snapshot_before_update(&self, vm: &VmUnit) -> Result<(), UnitsError> {
         let name = vm.instance.to_string();
         let Some(note) = self.volumes.read_note(&name) else { return Ok(()) };
         if note.runner.as_ref() == Some(&vm.runner) {
             return Ok(());
         }
-        if Runner::of(&vm.runner).snapshots_before_update() && !note.volumes.is_empty() {
+        if self.is_snapshot_due(vm) {
             self.run_volume_unit(format!("{SNAPSHOT_PREFIX}{name}.service")).await?;
         }
         self.record_runner(vm).await;

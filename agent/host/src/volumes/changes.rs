@@ -54,8 +54,8 @@ pub fn describe_snapshot(current: &Declaration, next: &Declaration) -> Option<St
         current.disk_mib > 0 && current.runner.path() != next.runner.path() && next.runner.snapshots_before_update();
     is_taken.then(|| {
         format!(
-            "snapshotBeforeUpdate first copies and verifies up to {}, and a guest that restarts is down meanwhile, \
-             unless its volumes are on a file system with reflinks (Btrfs, XFS, ZFS with block cloning)",
+            "snapshotBeforeUpdate first copies and verifies up to {}, and the guest is down or out of its service \
+             meanwhile, unless its volumes are on a file system with reflinks (Btrfs, XFS, ZFS with block cloning)",
             size(current.disk_mib.saturating_mul(1 << 20))
         )
     })

@@ -9,6 +9,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use blixard_host::account::{AccountError, AccountIds};
+use blixard_host::backup::capture::final_changes::FinalChanges;
 use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl, RunState};
@@ -48,6 +49,7 @@ pub struct Host {
     /// Exchanged with `state` while a backup holds the guest.
     pub other_state: RefCell<RunState>,
     pub state: RefCell<RunState>,
+    pub final_changes: RefCell<FinalChanges>,
     /// The requests to pause and resume, with the number of backups that existed at each.
     pub pauses: RefCell<Vec<(bool, usize)>>,
     /// Whether a request to pause takes effect, but reports an error.
@@ -59,6 +61,10 @@ pub struct Host {
 impl GuestControl for Host {
     fn state(&self) -> RunState {
         self.state.borrow().clone()
+    }
+
+    fn final_changes(&self) -> FinalChanges {
+        self.final_changes.borrow().clone()
     }
 
     fn account(&self) -> Result<AccountIds, AccountError> {
@@ -99,6 +105,7 @@ impl Host {
             now: Cell::new(20_000 * DAY_MS),
             other_state: RefCell::new(RunState::Paused),
             state: RefCell::new(RunState::Stopped),
+            final_changes: RefCell::default(),
             pauses: RefCell::default(),
             is_pause_failing: Cell::new(false),
             is_home: Cell::new(false),

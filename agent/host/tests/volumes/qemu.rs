@@ -9,7 +9,9 @@ use std::process::{Child, Command};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 
+use blixard_host::backup::capture::final_changes::FinalChanges;
 use blixard_host::hypervisor::qmp::{Monitor, MonitorError};
+use rustix::process::Pid;
 use serde_json::{Value, json};
 
 pub const SOCKET: &str = "qmp.sock";
@@ -60,6 +62,13 @@ impl Qemu {
             }
         });
         Self { process, server: Some(server), state }
+    }
+
+    /// Ends the process as a launcher does before an update, and returns what that saves.
+    pub fn power_off(self) -> FinalChanges {
+        let directory = self.state().directory.clone();
+        let mut monitor = Monitor::connect(&directory, SOCKET).unwrap();
+        FinalChanges::read(&mut monitor, Pid::from_child(&self.process), &directory).unwrap()
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {

@@ -1,12 +1,14 @@
 //! Snapshots of pieces, which a file system without reflinks gets.
 
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use blixard_host::backup::capture::bitmaps::PIECE_BYTES;
 use blixard_host::backup::catalog::Incremental;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::RunState;
+use blixard_host::backup::snapshots::snapshot_for;
 use blixard_host::backup::targets::directory::checksum_as_pieces;
 use blixard_host::backup::targets::directory::chunks::ChunkReader;
 use blixard_host::backup::targets::{BackupStore as _, PieceEncoding};
@@ -14,8 +16,9 @@ use blixard_host::volumes::copy::{FileDisk, supports_reflinks};
 use blixard_model::types::StorePath;
 
 use crate::host::{Host, new_host};
-use crate::incremental::{back_up, boot};
-use crate::pieces::{files_of, flip_a_bit, suffixes};
+use crate::incremental::{back_up, boot, volume};
+use crate::pieces::{assemble, files_of, flip_a_bit, suffixes};
+use crate::qemu::Qemu;
 use crate::skip::report_skipped;
 
 fn host_without_reflinks() -> Option<(tempfile::TempDir, Host)> {
@@ -112,6 +115,91 @@ fn a_snapshot_before_an_update_builds_on_the_one_that_it_replaces() {
     });
     assert!(stored_bytes[0] > 4 << 20 && stored_bytes[1] == 0, "{stored_bytes:?}");
     assert_eq!(host.names(&host.operation().snapshots()).len(), 1);
+}
+
+fn old_runner() -> StorePath {
+    format!("/nix/store/{}-old", "a".repeat(32)).parse().unwrap()
+}
+
+/// Starts a guest with three pieces of data, takes the base for an update, and then changes the second piece.
+fn begin_update(host: &Host) -> Qemu {
+    let qemu = boot(host, 3 * PIECE_BYTES);
+    host.volumes.update_note("db-0", |note| note.runner = Some(old_runner())).unwrap();
+    host.operation().snapshot_before_stop().unwrap().unwrap();
+    qemu.state().io("write -q 2M 4k");
+    qemu
+}
+
+fn power_off(host: &Host, qemu: Qemu) {
+    host.final_changes.replace(qemu.power_off());
+    host.state.replace(RunState::Stopped);
+}
+
+/// Takes the snapshot before the update, compares it with the volume, and returns how many pieces it has read.
+fn finish_update(host: &Host) -> u64 {
+    let entry = host.operation().snapshot_before_update(Some(&old_runner())).unwrap().entry;
+    let expected = fs::read(host.path("data.img")).unwrap();
+    assert!(assemble(&image(host, &entry.name), expected.len()) == expected, "the snapshot differs");
+    entry.metadata.unwrap().incremental.unwrap().read_bytes / PIECE_BYTES
+}
+
+#[test]
+fn the_snapshot_of_a_stopped_guest_reads_only_what_has_changed_since_its_base_and_replaces_that() {
+    let Some((_dir, host)) = host_without_reflinks() else { return };
+    power_off(&host, begin_update(&host));
+    let store = host.operation().snapshots();
+    assert!(snapshot_for(&store.catalog(&host.progress).unwrap(), &old_runner()).is_none(), "the base lacks writes");
+
+    assert_eq!(finish_update(&host), 1);
+    assert_eq!(host.names(&store).len(), 1);
+}
+
+#[test]
+fn all_is_read_if_an_image_is_written_after_the_power_off() {
+    let Some((_dir, host)) = host_without_reflinks() else { return };
+    power_off(&host, begin_update(&host));
+    volume(&host).write_all_at(b"edited", 2 * PIECE_BYTES).unwrap();
+    assert_eq!(finish_update(&host), 3);
+}
+
+#[test]
+fn all_is_read_if_an_image_is_replaced_before_the_power_off() {
+    let Some((_dir, host)) = host_without_reflinks() else { return };
+    let qemu = begin_update(&host);
+    fs::write(host.path("new"), b"replaced".repeat(3 << 18)).unwrap();
+    fs::rename(host.path("new"), host.path("data.img")).unwrap();
+    power_off(&host, qemu);
+    assert_eq!(finish_update(&host), 3);
+}
+
+#[test]
+fn a_later_snapshot_can_be_the_base_too() {
+    let Some((_dir, host)) = host_without_reflinks() else { return };
+    let qemu = begin_update(&host);
+    snapshot(&host, "later");
+    qemu.state().io("write -q 4M 4k");
+    power_off(&host, qemu);
+    assert_eq!(finish_update(&host), 1);
+}
+
+#[test]
+fn the_bases_of_reverted_updates_do_not_accumulate() {
+    let Some((_dir, host)) = host_without_reflinks() else { return };
+    let qemu = begin_update(&host);
+    let latest = host.operation().snapshot_before_stop().unwrap().unwrap().entry.name;
+    assert_eq!(host.names(&host.operation().snapshots()), [latest]);
+
+    power_off(&host, qemu);
+    let kept = host.operation().snapshot_before_update(None).unwrap().entry.name;
+    assert_eq!(host.names(&host.operation().snapshots()), [kept]);
+}
+
+#[test]
+fn no_base_is_taken_of_a_guest_that_it_would_pause() {
+    let (_dir, host) = new_host();
+    host.write("data.img", "data");
+    host.state.replace(RunState::Running { qmp_socket: None });
+    assert!(host.operation().snapshot_before_stop().unwrap().is_none());
 }
 
 #[test]

@@ -67,7 +67,7 @@ impl TargetArgs {
         let Some(directory) = directory else {
             return Ok(Place::Units(self.on.clone(), self.target.clone().unwrap_or_default()));
         };
-        let local = LocalOptions { directory: Some(directory.to_owned()), next_within, before_update: false };
+        let local = LocalOptions { directory: Some(directory.to_owned()), next_within, update: None };
         Ok(Place::Here(Box::new(Config::load(&self.config).map_err(CliError::Config)?), local))
     }
 }

@@ -18,6 +18,7 @@ use blixard_proto::state::VolumeOperation;
 
 use super::backups::{OpenTarget, partial_warning};
 use super::{BRIEF_WAIT, JobError, JobOutcome, VolumeJobRun};
+use crate::UpdateSnapshot;
 
 /// Returns whether an operation needs exclusive use of the volumes, and may leave something behind if it is killed.
 pub fn needs_lock(operation: VolumeOperation) -> bool {
@@ -43,10 +44,11 @@ impl VolumeJobRun {
         {
             self.ensure_not_shared(installed.unit.runner.as_str())?;
         }
+        let is_for_rollback = self.local.update == Some(UpdateSnapshot::Final);
         // A stopped VM must not wait for a long backup, or for the restore that restarts it. Reading is safe meanwhile.
-        let is_starting = self.local.before_update && self.state() == RunState::Stopped;
+        let is_starting = is_for_rollback && self.state() == RunState::Stopped;
         // Nobody would repeat an unattended job, so it waits its turn.
-        let limit = if self.local.before_update { Duration::MAX } else { BRIEF_WAIT };
+        let limit = if is_for_rollback { Duration::MAX } else { BRIEF_WAIT };
         let locks_now = needs_lock(kind) && !is_starting && kind != VolumeOperation::Backup;
         let _lock = if locks_now { Some(self.lock_volumes(limit)?) } else { None };
 

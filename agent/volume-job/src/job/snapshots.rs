@@ -13,6 +13,7 @@ use blixard_proto::state::{JobState, VolumeOperation};
 
 use super::backups::OpenTarget;
 use super::{JobError, JobOutcome, VolumeJobRun};
+use crate::UpdateSnapshot;
 
 mod store;
 
@@ -109,12 +110,19 @@ impl VolumeJobRun {
         // Every release reads a snapshot without pieces, so an agent that does not respond is no reason to fail.
         let encoding = self.cluster.overview().map_or(PieceEncoding::Raw, |overview| PieceEncoding::at(overview.level));
         let operation = Operation { encoding, ..self.operation() };
-        let Made { entry, warnings } = if self.local.before_update {
-            // The snapshot must depend neither on a quorum nor on other hosts.
-            operation.snapshot_before_update(self.rollback_runner().ok().flatten().as_ref())?
-        } else {
-            operation.snapshot(Some(&self.unused_name()?))?
+        // The snapshots of an update must depend neither on a quorum nor on other hosts.
+        let made = match self.local.update {
+            None => Some(operation.snapshot(Some(&self.unused_name()?))?),
+            Some(UpdateSnapshot::Base) => operation.snapshot_before_stop()?,
+            Some(UpdateSnapshot::Final) => {
+                Some(operation.snapshot_before_update(self.rollback_runner().ok().flatten().as_ref())?)
+            }
         };
+        let Some(Made { entry, warnings }) = made else {
+            let message = format!("{} needs no snapshot before it stops", self.instance);
+            return Ok(JobOutcome { message, ..JobOutcome::default() });
+        };
+
         let message = format!("snapshot \"{}\" of {} was taken", entry.name, self.instance);
         let own = OpenTarget { store: Box::new(operation.snapshots()), operation };
         Ok(JobOutcome { message, warnings, backups: self.describe(&own, vec![(entry, None)]) })

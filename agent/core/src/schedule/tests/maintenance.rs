@@ -485,6 +485,9 @@ fn an_update_times_out_only_after_the_last_progress_of_its_snapshot() {
     assert!(!fails(now.into(), snapshot("web-0", 1, 29)));
     assert!(fails(now.into(), snapshot("web-0", 1, 30)), "the copy or the guest hangs");
     assert!(fails(now.into(), snapshot("web-0", 40, 0)), "a late retry");
+    let after_base = |start_minute| [snapshot("web-0", 1, 100), snapshot("web-0", start_minute, 0)].concat();
+    assert!(!fails(now.into(), after_base(129)), "the snapshot after a stop");
+    assert!(fails(now.into(), after_base(130)), "a late retry after a base");
     assert!(fails(now.into(), snapshot("db-0", 1, 0)));
     assert!(!fails(ClockMonitor::default().read(now, 0), Vec::new()), "a new leader");
     let shown = rollout_wait(&fixture.state, &Capacity::new(&fixture.state), &web(), now.into());

@@ -12,13 +12,13 @@ use std::{fs, io, thread};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::bitmaps::{CHANGES, PIECE_BYTES, TrackingBitmaps, copy_actions};
+use super::bitmaps::{CHANGES, TrackingBitmaps, copy_actions, dirty_pieces};
 use super::exported_disk::ExportedDisk;
 use crate::fence::wait_while_suspended;
 use crate::files::anonymous_file;
 use crate::hypervisor::drives::{self, Drive};
 use crate::hypervisor::holds::{Hold, Holds};
-use crate::hypervisor::nbd::{Allocation, NbdExport, dirty_ranges};
+use crate::hypervisor::nbd::{Allocation, NbdExport};
 use crate::hypervisor::qmp::{Monitor, MonitorError, all, connect};
 use crate::run_dir::{RUN_DIR, RunDir};
 
@@ -31,7 +31,7 @@ const ACCESS_PREFIX: &str = "blixard-access-";
 /// The first version whose backup job has `on-cbw-error`.
 pub(crate) const BREAKS_SNAPSHOTS_SINCE: (u64, u64) = (10, 1);
 /// The NBD socket, relative to the VM's working directory, which is also QEMU's.
-const NBD_SOCKET: &str = "backup.sock";
+pub(super) const NBD_SOCKET: &str = "backup.sock";
 /// The id of the first fd set passed to QEMU.
 const FIRST_FDSET: usize = 7420;
 const MIN_JOB_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -103,6 +103,15 @@ impl QemuSnapshot {
         Self::new(directory, socket).clear()
     }
 
+    /// Returns whether all writable disks in `directory` are raw images, which a snapshot needs.
+    ///
+    /// # Errors
+    /// QEMU does not respond or refuses.
+    pub fn is_possible(directory: &Path, socket: &str) -> Result<bool, QemuSnapshotError> {
+        let attached = drives::list(&mut Monitor::connect(directory, socket)?, directory)?;
+        Ok(attached.iter().all(|drive| drive.is_read_only || drive.file_node.is_some() && drive.format == "raw"))
+    }
+
     /// Takes a snapshot of `images`. Writes to other disks cost no time or space.
     ///
     /// # Errors
@@ -141,10 +150,7 @@ impl QemuSnapshot {
     /// Returns the offsets of the pieces of `image` that have changed since the base, or `None` if QEMU does not know.
     pub fn changed_pieces(&self, image: &str) -> Option<BTreeSet<u64>> {
         let name = self.exports.get(image)?;
-        let ranges =
-            connect(&self.directory, NBD_SOCKET).and_then(|stream| dirty_ranges(stream, name, CHANGES)).ok()?;
-        let numbers = ranges.into_iter().flat_map(|range| range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES));
-        Some(numbers.map(|number| number * PIECE_BYTES).collect())
+        connect(&self.directory, NBD_SOCKET).and_then(|stream| dirty_pieces(stream, name, CHANGES)).ok()
     }
 
     fn monitor(&self) -> Result<Monitor, MonitorError> {
@@ -213,9 +219,7 @@ impl QemuSnapshot {
             monitor.execute("blockdev-add", node)?;
         }
 
-        // A killed VM may have left its socket, which QEMU does not replace.
-        _ = fs::remove_file(self.directory.join(NBD_SOCKET));
-        monitor.execute("nbd-server-start", &json!({ "addr": { "type": "unix", "data": { "path": NBD_SOCKET } } }))?;
+        start_nbd_server(&mut monitor, &self.directory)?;
         for options in &export_options {
             monitor.execute("block-export-add", options)?;
         }
@@ -300,6 +304,15 @@ impl Drop for QemuSnapshot {
             _ = fs::remove_file(self.directory.join(NBD_SOCKET));
         }
     }
+}
+
+/// Starts QEMU's NBD server on [`NBD_SOCKET`] in its working directory.
+pub(super) fn start_nbd_server(monitor: &mut Monitor, directory: &Path) -> Result<(), MonitorError> {
+    // A killed VM may have left its socket, which QEMU does not replace.
+    _ = fs::remove_file(directory.join(NBD_SOCKET));
+    monitor
+        .execute("nbd-server-start", &json!({ "addr": { "type": "unix", "data": { "path": NBD_SOCKET } } }))
+        .map(drop)
 }
 
 /// Cancels a backup's jobs, and dismisses each once it has concluded.

@@ -157,6 +157,14 @@ impl DirectoryStore {
         (self.contents == Contents::Snapshots).then(|| self.path(DAMAGE_FILE))
     }
 
+    /// Returns whether the next backup or snapshot shares its unchanged pieces with the last one.
+    pub(crate) fn is_incremental(&self, encoding: PieceEncoding) -> bool {
+        match self.contents {
+            Contents::Backups => self.is_incremental,
+            Contents::Snapshots => encoding == PieceEncoding::Compressed && !self.has_reflinks(),
+        }
+    }
+
     /// Returns whether snapshots can be clones of the volumes.
     fn has_reflinks(&self) -> bool {
         supports_reflinks(&self.root.with_file_name(self.instance.to_string()), &self.root)
@@ -331,11 +339,10 @@ impl BackupStore for DirectoryStore {
     }
 
     fn build_on(&mut self, base: Option<Backup<'_>>, reuse: Reuse, encoding: PieceEncoding) -> Option<String> {
-        let (is_incremental, series) = match self.contents {
-            Contents::Backups => (self.is_incremental, BitmapSeries::Backups),
-            Contents::Snapshots => {
-                (encoding == PieceEncoding::Compressed && !self.has_reflinks(), BitmapSeries::Snapshots)
-            }
+        let is_incremental = self.is_incremental(encoding);
+        let series = match self.contents {
+            Contents::Backups => BitmapSeries::Backups,
+            Contents::Snapshots => BitmapSeries::Snapshots,
         };
         // One file per image would take the image's whole size there. Pieces of only zeros are left out.
         let has_pieces = is_incremental || self.contents == Contents::Backups && self.fills_holes();

@@ -85,8 +85,8 @@ impl IncrementalPlan {
         };
 
         // Compression is slower than a fast disk, so a snapshot does without it while its guest waits.
-        let is_urgent =
-            self.tracking.series == BitmapSeries::Snapshots && (capture.has_paused() || metadata.before_update);
+        let is_urgent = self.tracking.series == BitmapSeries::Snapshots
+            && (capture.has_paused() || metadata.before_update || metadata.before_stop);
         let mut writer = Writer {
             path,
             reader,
