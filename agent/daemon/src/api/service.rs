@@ -284,7 +284,6 @@ impl proto::api_server::Api for ApiService {
         &self,
         request: Request<proto::ListVolumesRequest>,
     ) -> Result<Response<proto::ListVolumesReply>, Status> {
-        self.volumes_listed.notify_one();
         self.await_fresh(request.into_inner().freshness()).await?;
         let reports = self.reports();
         let mut volumes = self.read(|state, _| view::volumes(state, &reports, now()))?;

@@ -78,6 +78,11 @@ impl tower::Service<ApiRequest> for ApiRouter {
 impl ApiRouter {
     /// Routes a request. The request waits while the agent is starting or changing role.
     pub(crate) async fn route(mut self, buffered: ReplayRequest) -> Result<ApiResponse, Status> {
+        // A worker forwards this request, but it is the worker's own volumes that the client may have changed.
+        if method(&buffered) == Rpc::ListVolumes.name() {
+            self.local.volumes_listed().notify_one();
+        }
+
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         loop {
             let stage = self.local.stage.borrow_and_update().clone();
