@@ -5,7 +5,6 @@ pub mod drives;
 pub mod guest_agent;
 pub mod holds;
 pub mod nbd;
-pub(crate) mod power_off_pause;
 pub mod qmp;
 pub(crate) mod shutdown;
 

@@ -14,6 +14,7 @@ pub mod bitmaps;
 pub mod exported_disk;
 pub mod final_changes;
 mod freeze;
+pub(crate) mod power_off_pause;
 pub mod qemu_snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};

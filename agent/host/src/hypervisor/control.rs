@@ -95,7 +95,7 @@ impl ControlSocket {
     }
 
     /// Returns the process that names the socket.
-    pub(super) const fn pid(&self) -> Pid {
+    pub(crate) const fn pid(&self) -> Pid {
         self.pid
     }
 

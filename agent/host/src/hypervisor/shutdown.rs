@@ -1,12 +1,10 @@
 //! Requests the shutdown of a guest by every method that its hypervisor supports, and waits for it.
 
-use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -17,7 +15,6 @@ use rustix::process::{
 
 use super::ControlSocket;
 use super::guest_agent::GuestAgent;
-use super::power_off_pause::PowerOffPause;
 use crate::confinement::{Signals, run_beside};
 use crate::process::wait;
 use crate::runner::Runner;
@@ -46,8 +43,6 @@ pub struct RunningHypervisor<'a> {
     pub main: &'a OwnedFd,
     /// Lists the processes that may serve the control socket.
     pub processes: &'a dyn Fn() -> Vec<Pid>,
-    /// The file for the guest's [final changes](crate::backup::capture::final_changes), if a snapshot follows.
-    pub final_changes: Option<&'a File>,
 }
 
 impl RunningHypervisor<'_> {
@@ -68,28 +63,15 @@ impl RunningHypervisor<'_> {
             let script = spawn_script(&program, self.work_dir, self.pid)?;
             Ok(ShutdownRequest { is_delivered, script })
         };
-
-        let pause = self.final_changes.and_then(|file| PowerOffPause::request(self.qemu()?, self.work_dir, file));
-        thread::scope(|scope| {
-            let (_is_waiting, stop) = mpsc::channel();
-            if let Some(pause) = pause {
-                scope.spawn(move || pause.watch(&stop));
-            }
-            wait_for_main(self.main, deadline, request)
-        })
-    }
-
-    /// Returns the control socket, if the hypervisor is QEMU.
-    fn qemu(&self) -> Option<ControlSocket> {
-        if !self.runner.uses_hypervisor("qemu") {
-            return None;
-        }
-        ControlSocket::find(&(self.processes)(), "qemu", self.work_dir)
+        wait_for_main(self.main, deadline, request)
     }
 
     /// Returns whether the hypervisor is QEMU, and has accepted the request.
     fn request_by_monitor(&self) -> bool {
-        let Some(control) = self.qemu() else { return false };
+        if !self.runner.uses_hypervisor("qemu") {
+            return false;
+        }
+        let Some(control) = ControlSocket::find(&(self.processes)(), "qemu", self.work_dir) else { return false };
         let is_delivered = control.power_down().is_ok();
 
         // The power button needs logind, which runs neither in the initrd nor in emergency mode. systemd itself handles the

@@ -13,7 +13,9 @@ use sd_notify::NotifyState;
 
 use super::{LauncherError, file_error};
 use crate::account::{self, AccountIds};
+use crate::backup::capture::power_off_pause::PowerOffPause;
 use crate::fence::processes_of;
+use crate::hypervisor::ControlSocket;
 use crate::hypervisor::holds::{HoldConnection, Holds};
 use crate::hypervisor::shutdown::{self, ShutdownError};
 use crate::process::{is_root, wait};
@@ -118,7 +120,7 @@ fn wait_error(pid: Pid) -> impl Fn(io::Error) -> LauncherError {
     move |source| LauncherError::Wait { pid: pid.as_raw_nonzero().get(), source }
 }
 
-/// Drops privileges to the VM user, and shuts the guest down.
+/// Drops privileges to the VM user, and shuts the guest down. The file `final_changes` exists only for a QEMU guest.
 fn shut_down(
     installed: &InstalledVm,
     pid: Pid,
@@ -136,9 +138,14 @@ fn shut_down(
         pid,
         main,
         processes: &|| processes_of(&installed.unit.instance),
-        final_changes,
     };
-    hypervisor.shut_down(deadline).map_err(|error| match error {
+    let pause =
+        final_changes.and_then(|file| PowerOffPause::request(ControlSocket::of(installed)?, &installed.work_dir, file));
+    let outcome = match pause {
+        Some(pause) => pause.during(|| hypervisor.shut_down(deadline)),
+        None => hypervisor.shut_down(deadline),
+    };
+    outcome.map_err(|error| match error {
         ShutdownError::Execute { program, source } => LauncherError::Execute { program, source },
         ShutdownError::Wait(source) => wait_error(pid)(source),
     })

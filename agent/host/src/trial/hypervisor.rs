@@ -117,14 +117,8 @@ pub fn shut_down(plan: &SandboxPlan, owner: &AccountIds, pid: Pid) -> Result<Exi
     let main = pidfd_open(pid, PidfdFlags::empty())?;
     let runner = Runner::of(&unit.runner);
     Ok(owner.run_as(|| {
-        let hypervisor = RunningHypervisor {
-            runner: &runner,
-            work_dir: &plan.work_dir,
-            pid,
-            main: &main,
-            processes: &|| vec![pid],
-            final_changes: None,
-        };
+        let hypervisor =
+            RunningHypervisor { runner: &runner, work_dir: &plan.work_dir, pid, main: &main, processes: &|| vec![pid] };
         hypervisor.shut_down(Instant::now() + unit.stop_timeout())
     })??)
 }

@@ -46,7 +46,7 @@ with subtest("a guest that waits for the budget shuts down once only its stop ti
     leaving.start()
     assert_has_shut_down(leaving, "web-0")
     # The cluster has learnt of the shutdown when it began, and not only from the guest's exit.
-    leaving.succeed("journalctl --output=cat | sed '/web-0 has shut down/q' | grep 'web-0.*change=stop'")
+    leaving.succeed("journalctl --output=cat | sed -n '1,/web-0 has shut down/p' | grep 'web-0.*change=stop'")
 
 with subtest("without a quorum, a guest shuts down at once, also one with manual failover that is still booting"):
     wait_for_cluster(hosts)

@@ -6,14 +6,15 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::thread;
 use std::time::Duration;
 
 use serde_json::json;
 
-use super::ControlSocket;
-use super::qmp::{Monitor, MonitorError};
-use crate::backup::capture::final_changes::FinalChanges;
+use super::final_changes::FinalChanges;
+use crate::hypervisor::ControlSocket;
+use crate::hypervisor::qmp::{Monitor, MonitorError};
 
 /// QEMU sends events only to its one client, and a permanent connection would block the shutdown requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -21,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A QEMU that pauses when its guest powers off, instead of exiting.
-pub(super) struct PowerOffPause<'a> {
+pub struct PowerOffPause<'a> {
     control: ControlSocket,
     work_dir: &'a Path,
     record: &'a File,
@@ -29,7 +30,7 @@ pub(super) struct PowerOffPause<'a> {
 
 impl<'a> PowerOffPause<'a> {
     /// Arranges the pause, if QEMU has any changes to save in `record`.
-    pub(super) fn request(control: ControlSocket, work_dir: &'a Path, record: &'a File) -> Option<Self> {
+    pub fn request(control: ControlSocket, work_dir: &'a Path, record: &'a File) -> Option<Self> {
         let mut monitor = control.monitor(MONITOR_TIMEOUT).ok()?;
         if !FinalChanges::are_tracked(&mut monitor).ok()? {
             return None;
@@ -39,8 +40,17 @@ impl<'a> PowerOffPause<'a> {
         Some(Self { control, work_dir, record })
     }
 
-    /// Waits for the power-off, saves the changes, and ends QEMU. Returns once the sender of `stop` is dropped.
-    pub(super) fn watch(&self, stop: &Receiver<()>) {
+    /// Runs `shut_down`, and meanwhile waits for the power-off, saves the changes, and ends QEMU.
+    pub fn during<T>(&self, shut_down: impl FnOnce() -> T) -> T {
+        thread::scope(|scope| {
+            let (_is_waiting, stop) = mpsc::channel();
+            scope.spawn(move || self.watch(&stop));
+            shut_down()
+        })
+    }
+
+    /// Returns once the sender of `stop` is dropped.
+    fn watch(&self, stop: &Receiver<()>) {
         let mut is_saved = false;
         while stop.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             let Ok(mut monitor) = self.control.monitor(MONITOR_TIMEOUT) else { continue };
