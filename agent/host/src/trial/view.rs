@@ -5,9 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
 use blixard_model::types::InstanceId;
-use rustix::process::Pid;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::disk_server::DiskExport;
 use super::overlay::Overlay;
@@ -20,13 +21,16 @@ use crate::backup::targets::BackupStore;
 use crate::fence::{is_suspended, processes_of};
 use crate::files::space::ensure_free;
 use crate::files::{FileIdentity, anonymous_file};
-use crate::process::oldest;
+use crate::process::{oldest, wait};
 use crate::runner::Runner;
 use crate::runner::declared_volumes::{DeclaredVolume, find};
 use crate::volumes::VolumeDir;
 use crate::volumes::copy::{ImageFile, ReadableDisk};
 use crate::volumes::lock::PreemptibleLock;
 use crate::volumes::progress::{VolumeProgress, VolumeStep};
+
+/// How long QEMU may take to exit after it has closed the exports that a copy reads.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ViewError {
@@ -183,8 +187,15 @@ impl View {
     /// # Errors
     /// Returns why the copy must end. What it has shown since the last successful call proves nothing.
     pub fn check(&self) -> Result<(), ViewLost> {
-        self.original.as_ref().map_or(Ok(()), Original::check)?;
-        self.fault.get().cloned().map_or(Ok(()), Err)
+        let fault = self.fault.get().cloned();
+        if let Some(original) = &self.original {
+            // A read fails before the exit that has caused it is visible.
+            if matches!(fault, Some(ViewLost::Unreadable { .. })) {
+                original.await_exit();
+            }
+            original.check()?;
+        }
+        fault.map_or(Ok(()), Err)
     }
 
     /// Returns whether the view shows the present data of a guest that is not running on this host.
@@ -246,6 +257,13 @@ pub fn obstacles_while_running(runner: &Runner) -> Vec<&'static str> {
 }
 
 impl Original {
+    /// Waits until the hypervisor has exited, for at most [`EXIT_TIMEOUT`].
+    fn await_exit(&self) {
+        if let Some(Ok(hypervisor)) = self.hypervisor.map(|pid| pidfd_open(pid, PidfdFlags::empty())) {
+            _ = wait(&[&hypervisor], Instant::now() + EXIT_TIMEOUT);
+        }
+    }
+
     fn check(&self) -> Result<(), ViewLost> {
         if self.lock.as_ref().is_some_and(PreemptibleLock::is_preempted) {
             return Err(ViewLost::Preempted);
