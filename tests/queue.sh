@@ -75,7 +75,10 @@ summarise() {
   count() { grep -c "^$1 " "$results"; }
   record_time total "$started" >/dev/null
   echo
-  for kind in time skipped FAILED repeat; do grep "^$kind " "$results"; done
+  for kind in time skipped; do grep "^$kind " "$results"; done
+  # A viewer of CI logs may show only their end, so each scenario's cause is repeated here.
+  grep -E '^FAILED |^ {10}(at |[A-Za-z]*(Error|Failure): )' "$results"
+  grep '^repeat ' "$results"
   echo "$(count ok) passed, $(count FAILED) failed, $(count skipped) skipped"
   [ "$(count FAILED)" = 0 ]
 }

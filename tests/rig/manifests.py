@@ -18,6 +18,14 @@ def amend(hosts: Sequence[BaseMachine], vm: str, **fields: object) -> None:
         (host.root / MANIFEST).write_text(json.dumps(manifest))
 
 
+def set_lease(hosts: Sequence[BaseMachine], preset: str) -> None:
+    """Sets the cluster's lease, before the hosts boot."""
+    for host in hosts:
+        manifest = json.loads((host.root / MANIFEST).read_text())
+        manifest["cluster"]["lease"] = preset
+        (host.root / MANIFEST).write_text(json.dumps(manifest))
+
+
 def remove(hosts: Sequence[BaseMachine]) -> None:
     """Makes the hosts declare nothing, so that they follow what the scenario applies."""
     for host in hosts:

@@ -31,10 +31,17 @@ with subtest("the VMs run"):
     start_all()
     wait_for_cluster(hosts)
     wait_for_leases(alpha)
+    # Without a quorum, a guest has only the rest of the lease to shut down. A fence takes new terms only when it is armed.
+    wanted = {"version": 1, "cluster": {"lease": "relaxed"}, "vms": {}}
+    apply(alpha, wanted)
+    for host in hosts:
+        host.succeed("systemctl restart blixard-fence.service")
+    wait_for("the longer leases", lambda: {(node["lease"], node["epoch"]) for node in status(alpha)["nodes"]},
+             lambda seen: seen == {("armed", 2)})
+
     # No replica of web counts as ready during this scenario, so the budget allows no stop.
     web = declared("web", 2, restart="never", minHealthySeconds=3600, stopTimeoutSeconds=DRAIN_SECONDS - 3)
-    vms = {"db": declared("db", 1), "web": web}
-    wanted = {"version": 1, "cluster": {"lease": "relaxed"}, "vms": vms}
+    vms = wanted["vms"] = {"db": declared("db", 1), "web": web}
     apply(alpha, wanted)
     [leaving, staying] = [host_of(instance, alpha) for instance in ["web-0", "web-1"]]
     kept = process(staying, "web-1")
