@@ -58,12 +58,15 @@ struct Writer<'a> {
     summary: Incremental,
     /// The files to sync and read back.
     written: Vec<NewFile<'a>>,
+    /// Holds the file that was read last. A new buffer for each would spend its time on page faults.
+    buffer: Vec<u8>,
 }
 
 struct NewFile<'a> {
     image: &'a str,
     piece: ImagePiece,
     part: Part,
+    content: blake3::Hash,
 }
 
 impl IncrementalPlan {
@@ -96,6 +99,7 @@ impl IncrementalPlan {
             reserve_bytes: self.reserve_bytes,
             summary,
             written: Vec::new(),
+            buffer: Vec::new(),
         };
 
         let mut images = Vec::new();
@@ -200,13 +204,13 @@ impl<'a> Writer<'a> {
 
         self.ensure_room(data.len() as u64)?;
         let patch = if self.summary.compressed { self.link_base(piece, data, base, &directory) } else { None };
-        let (part, content) = match &patch {
-            Some(patch) => (Part::Patch, patch.as_slice()),
-            None => (self.whole, data),
+        let (part, content, hash) = match &patch {
+            Some(patch) => (Part::Patch, patch.as_slice(), blake3::hash(patch)),
+            None => (self.whole, data, piece.hash),
         };
         let written = self.parts.write(&piece.path(&directory, part), part, content);
         self.summary.stored_bytes += written.map_err(OperationError::copying(image))?;
-        self.written.push(NewFile { image, piece, part });
+        self.written.push(NewFile { image, piece, part, content: hash });
         Ok(piece)
     }
 
@@ -220,13 +224,12 @@ impl<'a> Writer<'a> {
             return None;
         }
 
-        let mut earlier_data = Vec::new();
-        if earlier.read_part(&base.directory, part, &mut earlier_data).is_err() {
+        if earlier.read_content(&base.directory, part, &mut self.buffer).is_err() {
             // This records the damage, which the earlier backups have.
             _ = self.reader.check(&base.directory, earlier);
             return None;
         }
-        let patch = patch::between(&earlier_data, data)?;
+        let patch = patch::between(&self.buffer, data)?;
         fs::hard_link(earlier.path(&base.directory, part), piece.path(directory, Part::Base)).ok()?;
         Some(patch)
     }
@@ -241,14 +244,18 @@ impl<'a> Writer<'a> {
         })
     }
 
-    /// Syncs the new files, and checks their pieces.
-    fn read_back(&self) -> Result<(), OperationError> {
+    /// Syncs the new files, and checks them. The base of a patch has just been read from the disk, so it is not read again.
+    fn read_back(&mut self) -> Result<(), OperationError> {
         self.progress.begin(VolumeStep::Verifying, self.written.len() as u64 * PIECE_BYTES);
-        for NewFile { image, piece, part } in &self.written {
+        for NewFile { image, piece, part, content } in &self.written {
             let directory = self.path.join(image);
             let synced =
                 File::options().write(true).open(piece.path(&directory, *part)).and_then(|file| file.sync_all());
-            synced.and_then(|()| piece.read(&directory)).map_err(OperationError::writing(&directory))?;
+            let read = synced.and_then(|()| piece.read_content(&directory, *part, &mut self.buffer));
+            read.map_err(OperationError::writing(&directory))?;
+            if blake3::hash(&self.buffer) != *content {
+                return Err(OperationError::writing(&directory)(piece.mismatch()));
+            }
             self.progress.advance(PIECE_BYTES)?;
         }
         Ok(())

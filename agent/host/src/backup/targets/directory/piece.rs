@@ -116,28 +116,33 @@ impl ImagePiece {
 
     /// Applies a patch to `data`, or replaces `data` with any other part. After an error, it has what could be decoded.
     pub fn read_part(&self, directory: &Path, part: Part, data: &mut Vec<u8>) -> io::Result<()> {
+        if part != Part::Patch {
+            return self.read_content(directory, part, data);
+        }
+        let mut sectors = Vec::new();
+        self.read_content(directory, part, &mut sectors)?;
+        patch::apply(&sectors, data).map_err(|_| self.mismatch())
+    }
+
+    /// Replaces `content` with that of one file, decompressed. After an error, it has what could be decoded.
+    pub fn read_content(&self, directory: &Path, part: Part, content: &mut Vec<u8>) -> io::Result<()> {
         let file = open_file(&self.path(directory, part), OFlags::RDONLY)?;
         _ = fadvise(&file, 0, None, Advice::DontNeed);
         let length = usize::try_from(file.metadata()?.len().min(MAX_FILE_BYTES)).expect("a piece fits into memory");
         let mut stored = Vec::with_capacity(length);
         let read = file.take(MAX_FILE_BYTES).read_to_end(&mut stored);
 
-        let decoded = match part {
-            Part::Raw => {
-                *data = stored;
-                Ok(())
-            }
-            Part::Compressed | Part::Base => decompress(&stored, data),
-            Part::Patch => {
-                let mut sectors = Vec::new();
-                decompress(&stored, &mut sectors).and_then(|()| patch::apply(&sectors, data))
-            }
+        let decoded = if part == Part::Raw {
+            *content = stored;
+            Ok(())
+        } else {
+            decompress(&stored, content)
         };
         read?;
         decoded.map_err(|_| self.mismatch())
     }
 
-    fn mismatch(&self) -> io::Error {
+    pub fn mismatch(&self) -> io::Error {
         io::Error::other(format!("piece {} does not match its checksum", self.at / PIECE_BYTES))
     }
 }
@@ -177,7 +182,8 @@ impl PartWriter {
 fn decompress(stored: &[u8], data: &mut Vec<u8>) -> io::Result<()> {
     let declared = zstd::zstd_safe::get_frame_content_size(stored).ok().flatten();
     let length = declared.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(PIECE_LENGTH);
-    *data = vec![0; length.min(PIECE_LENGTH)];
+    data.clear();
+    data.resize(length.min(PIECE_LENGTH), 0);
     let decoded = Decompressor::new()?.decompress_to_buffer(stored, data.as_mut_slice())?;
     data.truncate(decoded);
     Ok(())
