@@ -164,12 +164,13 @@ impl Server {
         }
 
         // A decision that must wait for unapplied entries is dropped, so another pass has to make it again.
-        let decided = decisions.len();
-        decisions.retain(|decision| !self.lead.in_flight.delays(decision));
-        self.lead.dirty |= decisions.len() < decided;
+        let is_delayed: Vec<_> = decisions.iter().map(|decision| self.lead.in_flight.delays(decision)).collect();
+        self.lead.dirty |= is_delayed.contains(&true);
 
-        for decision in decisions {
-            if !self.waits_for_runner(&decision) {
+        for (decision, is_delayed) in decisions.into_iter().zip(is_delayed) {
+            if is_delayed || self.waits_for_runner(&decision) {
+                self.lead.pass.postpone(&self.view.read().state, &decision);
+            } else {
                 tracing::info!(?decision, "proposing a scheduling decision");
                 self.propose_decision(decision);
             }

@@ -29,6 +29,8 @@ pub struct Pass {
     infeasible: InfeasibleCache,
     /// The draining nodes whose next eviction is decided.
     drained: BTreeSet<NodeId>,
+    /// Those of them whose eviction the leader has [postponed](Self::postpone).
+    postponed: BTreeSet<NodeId>,
     /// The capacity that is kept for instances whose victims are stopping.
     nominated: Vec<(NodeId, Resources)>,
     /// See [`placing::place_arrivals`].
@@ -86,6 +88,7 @@ impl Pass {
             jobs: None,
             infeasible: InfeasibleCache::default(),
             drained: BTreeSet::new(),
+            postponed: BTreeSet::new(),
             nominated: Vec::new(),
             arrived: BTreeSet::new(),
             sweep: Sweep::default(),
@@ -105,6 +108,17 @@ impl Pass {
     /// Sets the volume jobs of this pass. Without them, the update of an instance with volumes does not time out.
     pub fn set_jobs(&mut self, jobs: Vec<JobProgress>) {
         self.jobs = Some(jobs);
+    }
+
+    /// Records that the leader leaves `decision` to a later pass.
+    ///
+    /// If it is an eviction, the new standbys of its drain wait too. They would otherwise take the capacity that the
+    /// drain's plan has given to that instance.
+    pub fn postpone(&mut self, state: &State, decision: &Command) {
+        if let Command::Unplace { instance, .. } | Command::DecideScheduling { instance, .. } = decision {
+            let node = state.placement(instance).map(|placement| placement.node);
+            self.postponed.extend(node.filter(|node| self.drained.contains(node)));
+        }
     }
 
     pub fn is_finished(&self) -> bool {
@@ -251,7 +265,10 @@ impl Pass {
             Cursor::Unplaced(after) => self.place_next(slice, after.as_ref()),
             Cursor::Standbys(after) => {
                 let Some(id) = state.unsettled_standbys(after.as_ref()).next() else { return Cursor::Migrations(None) };
-                decisions.extend(stops.standby(search, id));
+                let is_postponed = state.placement(id).is_some_and(|placed| self.postponed.contains(&placed.node));
+                if !is_postponed || state.standby(id).is_some() {
+                    decisions.extend(stops.standby(search, id));
+                }
                 Cursor::Standbys(Some(id.clone()))
             }
             Cursor::Migrations(after) => {

@@ -10,7 +10,7 @@ use crate::predict::forecast::{DrainOutcome, DrainedVolumes, Forecast};
 use crate::predict::plan::{PlannedAction, plan};
 use crate::reconcile::should_reboot;
 use crate::schedule::maintenance::reboots;
-use crate::schedule::{DrainWait, DrainWaits};
+use crate::schedule::{DrainWait, DrainWaits, Pass};
 use crate::state::tests::{Fixture, NEXT_BOOT, db, id, manifest, node_info, register, vm};
 
 /// Returns three servers of which only two have capacity, with `db-0` on the first and its copy on the second.
@@ -133,6 +133,36 @@ fn a_drain_moves_unreplicated_volumes_only_on_request() {
     fixture.report_copy(2, CopyReport::Sealed);
     fixture.settle();
     assert_eq!((fixture.node_of("db-0"), fixture.state.standby(&id("db-0"))), (Some(2), None));
+}
+
+#[test]
+fn a_drain_with_volumes_goes_as_planned_although_its_eviction_waits_for_a_runner() {
+    let mut fixture = Fixture::of_nodes(3);
+    fixture.set_node(2, Availability::Cordoned);
+    fixture.set_node(3, Availability::Cordoned);
+    fixture.start_db(&db(1));
+    fixture.declare(&[("db", db(1)), ("web", vm("web", 1))]);
+    fixture.run();
+    fixture.set_node(2, Availability::Active);
+    fixture.set_node(3, Availability::Active);
+    let outcomes = fixture.drain_outcomes(1, DrainedVolumes::Move);
+    let planned: Vec<_> = outcomes.iter().map(|(_, outcome)| outcome.target()).collect();
+
+    fixture.set_node(1, Availability::Draining);
+    fixture.propose(Command::DrainVolumes { node: Some(NodeId(1)) });
+    let mut pass = Pass::at(fixture.later());
+    while !pass.is_finished() {
+        for decision in pass.decide(&fixture.state, usize::MAX) {
+            if matches!(decision, Command::Unplace { .. }) {
+                pass.postpone(&fixture.state, &decision);
+            } else {
+                fixture.decide(decision);
+            }
+        }
+    }
+    fixture.settle();
+
+    assert_eq!(planned, [Some(fixture.standby().node), fixture.state.instances()[&id("web-0")].next_node()]);
 }
 
 #[test]
