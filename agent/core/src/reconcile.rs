@@ -297,8 +297,6 @@ pub struct KnownAttempts {
     pub in_progress: BTreeSet<String>,
     /// The subset whose runners are being fetched into the Nix store.
     pub fetching: BTreeSet<String>,
-    /// The subset whose guests keep running until a snapshot has been taken.
-    pub snapshotting: BTreeSet<String>,
     /// The error of each last attempt that failed.
     pub failures: BTreeMap<String, String>,
     /// The generations of the starts and updates among `failures`. Their errors say nothing about a later generation.

@@ -196,7 +196,7 @@ pub async fn stop_all<U: HostUnits>(own: NodeId, units: &Arc<U>) {
                 }
 
                 let mut changing = JoinSet::new();
-                let chosen = attempts.choose(stops, &observed, |_| true, |_| false);
+                let chosen = attempts.choose(stops, &observed, |_| true);
                 spawn_attempts(chosen, |_| None, &ForcedStops::default(), units, &mut changing);
                 for finished in changing.join_all().await {
                     attempts.record(finished);
@@ -519,7 +519,7 @@ impl<U: HostUnits> Reconciler<U> {
 
         self.hold_back_starts(&mut actions, observed, &known);
         let is_prepared = |unit: &VmUnit| !self.examined.lacked_runner(&unit.instance) && self.units.is_prepared(unit);
-        let chosen = self.attempts.choose(actions, observed, is_prepared, |unit| self.units.needs_snapshot_base(unit));
+        let chosen = self.attempts.choose(actions, observed, is_prepared);
         self.resume_restart_counts(&chosen, observed);
 
         saved_files::pass_on(&self.handle, self.units.as_ref(), observed);

@@ -390,12 +390,8 @@ impl<N: NixStore> HostUnits for Systemd<N> {
         self.runners.prepare(vm).await
     }
 
-    fn needs_snapshot_base(&self, vm: &VmUnit) -> bool {
-        self.stops_for_snapshot(vm)
-    }
-
-    async fn take_snapshot_base(&self, vm: &VmUnit) {
-        self.snapshot_before_stop(vm).await;
+    async fn take_snapshot_base(&self, instance: &InstanceId, runner: &StorePath) {
+        self.snapshot_before_stop(instance, runner).await;
     }
 
     async fn perform(&self, change: &UnitChange) -> Result<(), UnitsError> {

@@ -2277,6 +2277,10 @@ pub struct BringRunnerRequest {
     pub host: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub runner: ::prost::alloc::string::String,
+    /// The instance on that host that is about to change to the runner. If the runner asks for a snapshot before the update, the
+    /// host also takes the base of that snapshot.
+    #[prost(string, optional, tag = "3")]
+    pub updates: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BringRunnerReply {}

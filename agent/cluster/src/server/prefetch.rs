@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use blixard_core::schedule::JobProgress;
 use blixard_core::schedule::placement::prefetch::{self, Prefetch};
 use blixard_model::command::Command;
 use blixard_model::types::{NodeId, NodeName, StorePath};
@@ -22,13 +23,15 @@ use super::Server;
 /// Fetches a runner into a host's Nix store.
 pub trait RunnerFetcher: Send + Sync {
     /// Completes with false if the fetch has failed.
-    fn fetch(&self, host: &NodeName, runner: &StorePath) -> BoxFuture<'static, bool>;
+    fn fetch(&self, host: &NodeName, prefetch: &Prefetch) -> BoxFuture<'static, bool>;
 }
 
-/// Maximum number of concurrent prefetches. Further ones wait.
+/// Maximum number of concurrent prefetches. Further ones wait. Those that may take the base of a snapshot do not count,
+/// because they would hold up drains for minutes, and `updatesPerHost` limits them.
 const MAX_CONCURRENT: usize = 16;
-/// A fetch that takes longer counts as failed.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(600);
+/// After that timeout, an update still waits for the base of its snapshot, unless that has made no progress for this long.
+const MAX_BASE_IDLE_MS: u64 = 60_000;
 /// How long a result is used. A fetch that has failed is then repeated.
 const RESULT_LIFETIME: Duration = Duration::from_secs(10);
 
@@ -39,8 +42,15 @@ pub struct Prefetcher {
 }
 
 enum Fetch {
-    Running(oneshot::Receiver<bool>),
-    Finished { has_succeeded: bool, at: Instant },
+    Running { done: oneshot::Receiver<Outcome>, is_counted: bool },
+    Finished { outcome: Outcome, at: Instant },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Outcome {
+    Succeeded,
+    Failed,
+    TimedOut,
 }
 
 impl Prefetcher {
@@ -52,17 +62,17 @@ impl Prefetcher {
     pub(super) fn poll(&mut self, now: Instant) -> bool {
         let mut has_changed = false;
         self.fetches.retain(|_, fetch| match fetch {
-            Fetch::Running(done) => {
+            Fetch::Running { done, .. } => {
                 let result = done.try_recv();
                 if result != Err(TryRecvError::Empty) {
-                    *fetch = Fetch::Finished { has_succeeded: result == Ok(true), at: now };
+                    *fetch = Fetch::Finished { outcome: result.unwrap_or(Outcome::Failed), at: now };
                     has_changed = true;
                 }
                 true
             }
-            Fetch::Finished { has_succeeded, at } => {
+            Fetch::Finished { outcome, at } => {
                 let is_expired = now.saturating_duration_since(*at) >= RESULT_LIFETIME;
-                has_changed |= is_expired && !*has_succeeded;
+                has_changed |= is_expired && *outcome != Outcome::Succeeded;
                 !is_expired
             }
         });
@@ -70,15 +80,21 @@ impl Prefetcher {
     }
 
     /// Returns whether a decision that needs `prefetch` may be proposed, or `None` if the fetch has yet to start.
-    fn allows(&self, prefetch: &Prefetch) -> Option<bool> {
+    fn allows(&self, prefetch: &Prefetch, jobs: &[JobProgress]) -> Option<bool> {
+        let is_base = |job: &&JobProgress| job.is_snapshot && prefetch.updates.as_ref() == Some(&job.instance);
+        let is_base_advancing = jobs.iter().filter(is_base).any(|job| job.idle_ms < MAX_BASE_IDLE_MS);
         Some(match self.fetches.get(&(prefetch.node, prefetch.runner.clone()))? {
-            Fetch::Running(_) => false,
-            Fetch::Finished { has_succeeded, .. } => *has_succeeded || !prefetch.is_required,
+            Fetch::Running { .. } => false,
+            Fetch::Finished { outcome: Outcome::Succeeded, .. } => true,
+            // The host's agent may have restarted beside a base that continues.
+            Fetch::Finished { outcome: Outcome::Failed, .. } => !prefetch.is_required && prefetch.updates.is_none(),
+            Fetch::Finished { outcome: Outcome::TimedOut, .. } => !prefetch.is_required && !is_base_advancing,
         })
     }
 
     fn is_busy(&self) -> bool {
-        self.fetches.values().filter(|fetch| matches!(fetch, Fetch::Running(_))).count() >= MAX_CONCURRENT
+        self.fetches.values().filter(|fetch| matches!(fetch, Fetch::Running { is_counted: true, .. })).count()
+            >= MAX_CONCURRENT
     }
 }
 
@@ -90,26 +106,31 @@ impl Server {
         let Some(host) = view.state.nodes().get(&prefetch.node).map(|node| node.name.clone()) else { return false };
         drop(view);
 
-        if let Some(is_allowed) = self.prefetcher.allows(&prefetch) {
+        if let Some(is_allowed) = self.prefetcher.allows(&prefetch, &self.handle.job_progress()) {
             return !is_allowed;
         }
-        if self.prefetcher.is_busy() {
+        let is_counted = prefetch.updates.is_none();
+        if is_counted && self.prefetcher.is_busy() {
             return true;
         }
 
+        let fetch = self.prefetcher.fetcher.fetch(&host, &prefetch);
         let Prefetch { node, runner, .. } = prefetch;
         tracing::info!(%runner, %host, "prefetching the runner on the target host before stopping the instance");
-        let fetch = self.prefetcher.fetcher.fetch(&host, &runner);
         let handle = self.handle.clone();
         let (sender, done) = oneshot::channel();
-        self.prefetcher.fetches.insert((node, runner), Fetch::Running(done));
+        self.prefetcher.fetches.insert((node, runner), Fetch::Running { done, is_counted });
 
         tokio::spawn(async move {
-            let fetched = tokio::time::timeout(PREFETCH_TIMEOUT, fetch).await;
-            if fetched.is_err() {
-                tracing::warn!(%host, "runner prefetch timed out");
-            }
-            let _ = sender.send(fetched == Ok(true));
+            let outcome = match tokio::time::timeout(PREFETCH_TIMEOUT, fetch).await {
+                Ok(true) => Outcome::Succeeded,
+                Ok(false) => Outcome::Failed,
+                Err(_) => {
+                    tracing::warn!(%host, "runner prefetch timed out");
+                    Outcome::TimedOut
+                }
+            };
+            let _ = sender.send(outcome);
             // Wake the event loop so that the scheduler runs again.
             handle.is_responsive().await;
         });
@@ -119,13 +140,15 @@ impl Server {
 
 #[cfg(test)]
 impl RunnerFetcher for () {
-    fn fetch(&self, _: &NodeName, _: &StorePath) -> BoxFuture<'static, bool> {
+    fn fetch(&self, _: &NodeName, _: &Prefetch) -> BoxFuture<'static, bool> {
         Box::pin(async { true })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use blixard_model::types::Timestamp;
+
     use super::*;
 
     #[test]
@@ -134,18 +157,35 @@ mod tests {
         let mut prefetcher = Prefetcher::new(Arc::new(()));
         let allows = |prefetcher: &Prefetcher| {
             [true, false].map(|is_required| {
-                prefetcher.allows(&Prefetch { node: NodeId(2), runner: runner.clone(), is_required })
+                prefetcher
+                    .allows(&Prefetch { node: NodeId(2), runner: runner.clone(), is_required, updates: None }, &[])
             })
         };
         let (sender, done) = oneshot::channel();
         let now = Instant::now();
-        prefetcher.fetches.insert((NodeId(2), runner.clone()), Fetch::Running(done));
+        prefetcher.fetches.insert((NodeId(2), runner.clone()), Fetch::Running { done, is_counted: true });
         assert!(!prefetcher.poll(now));
         assert_eq!(allows(&prefetcher), [Some(false), Some(false)]);
-        sender.send(false).unwrap();
+        sender.send(Outcome::Failed).unwrap();
         assert!(prefetcher.poll(now));
         assert_eq!(allows(&prefetcher), [Some(false), Some(true)]);
         assert!(prefetcher.poll(now + RESULT_LIFETIME));
         assert_eq!(allows(&prefetcher), [None, None]);
+    }
+
+    #[test]
+    fn an_update_outwaits_its_prefetch_only_for_a_base_that_advances() {
+        let runner: StorePath = format!("/nix/store/{}-db", "a".repeat(32)).parse().unwrap();
+        let mut prefetcher = Prefetcher::new(Arc::new(()));
+        let timed_out = Fetch::Finished { outcome: Outcome::TimedOut, at: Instant::now() };
+        prefetcher.fetches.insert((NodeId(1), runner.clone()), timed_out);
+        let prefetch = Prefetch { node: NodeId(1), runner, is_required: false, updates: "db-0".parse().ok() };
+
+        for (instance, idle_ms, is_allowed) in [("db-0", 0, false), ("db-0", MAX_BASE_IDLE_MS, true), ("db-1", 0, true)]
+        {
+            let instance = instance.parse().unwrap();
+            let job = JobProgress { instance, is_snapshot: true, started_at: Timestamp(0), idle_ms };
+            assert_eq!(prefetcher.allows(&prefetch, &[job]), Some(is_allowed), "{idle_ms}");
+        }
     }
 }

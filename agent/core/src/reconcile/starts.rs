@@ -80,8 +80,6 @@ pub(super) fn reason(id: &InstanceId, placement: &Placement, observed: &Observed
             Some("live update in progress".to_owned())
         } else if attempts.fetching.contains(&id.to_string()) {
             Some("fetching the runner".to_owned())
-        } else if attempts.snapshotting.contains(&id.to_string()) {
-            Some("the previous configuration runs until a snapshot has been taken".to_owned())
         } else {
             let why = attempts.restarts(id, placement.unit.generation);
             why.map(|why| format!("restarting for an update: {why}"))

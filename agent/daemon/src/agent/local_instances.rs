@@ -103,6 +103,10 @@ impl<U: HostUnits> Instances for LocalInstances<U> {
         self.units.prefetch(&runner).await.map_err(|error| error_chain(&error))
     }
 
+    async fn take_snapshot_base(&self, instance: InstanceId, runner: StorePath) {
+        self.units.take_snapshot_base(&instance, &runner).await;
+    }
+
     async fn active(&self) -> Result<Vec<InstanceId>, String> {
         let observed = self.units.observe().await.map_err(|error| error_chain(&error))?;
         Ok(observed.vms.into_iter().filter(|(_, vm)| vm.phase != UnitPhase::Inactive).map(|(id, _)| id).collect())

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use blixard_cluster::server::RunnerFetcher;
+use blixard_core::schedule::placement::prefetch::Prefetch;
 use blixard_host::nix::{self, Archives, PeerFuture};
 use blixard_model::types::{InstanceId, NodeName, StorePath};
 use blixard_proto::api::api_client::ApiClient;
@@ -28,8 +29,12 @@ impl PeerStore {
 }
 
 impl RunnerFetcher for PeerStore {
-    fn fetch(&self, host: &NodeName, runner: &StorePath) -> BoxFuture<'static, bool> {
-        let request = BringRunnerRequest { host: host.to_string(), runner: runner.to_string() };
+    fn fetch(&self, host: &NodeName, prefetch: &Prefetch) -> BoxFuture<'static, bool> {
+        let request = BringRunnerRequest {
+            host: host.to_string(),
+            runner: prefetch.runner.to_string(),
+            updates: prefetch.updates.as_ref().map(ToString::to_string),
+        };
         let host = host.clone();
         let mut api = self.api.clone();
         async move {

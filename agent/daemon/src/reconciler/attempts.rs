@@ -24,8 +24,6 @@ pub struct Attempts {
     in_progress: BTreeMap<String, InProgress>,
     /// Runners that were fetched into the Nix store, by instance name.
     prepared: BTreeMap<String, StorePath>,
-    /// The runners for whose snapshot a base was attempted, by instance name.
-    based: BTreeMap<String, StorePath>,
     failed: BTreeMap<String, Failure>,
     /// Tasks that were reported as running and may therefore be started.
     reported_running: BTreeSet<TaskId>,
@@ -39,8 +37,6 @@ enum InProgress {
     Change { started: Option<(VmUnit, oneshot::Sender<()>)> },
     /// A runner is being fetched. Dropping the sender cancels the fetch and leaves no partial result.
     Preparation { runner: StorePath, _wanted: oneshot::Sender<()> },
-    /// The base for the snapshot before this runner is being taken. Dropping the sender abandons the wait.
-    SnapshotBase { runner: StorePath, _wanted: oneshot::Sender<()> },
 }
 
 struct Failure {
@@ -73,16 +69,12 @@ enum Work {
     Change(Vec<UnitAction>, oneshot::Receiver<()>),
     /// Fetches the VM's runner for the given change. Dropping the sender cancels the fetch.
     Prepare(VmUnit, Box<UnitChange>, oneshot::Receiver<()>),
-    /// Takes the base for the VM's snapshot. Dropping the sender abandons the wait.
-    SnapshotBase(VmUnit, oneshot::Receiver<()>),
 }
 
 /// The outcome of an attempt.
 pub enum AttemptOutcome {
     Changed,
     Prepared(StorePath),
-    /// The base for the snapshot before this runner was attempted.
-    Based(StorePath),
     Cancelled,
     Failed(Box<UnitChange>, String),
     /// The VM must restart to use its new runner.
@@ -94,10 +86,7 @@ impl Attempts {
     pub fn known(&self) -> reconcile::KnownAttempts {
         let message = |(name, failure): (&String, &Failure)| (name.clone(), failure.message.clone());
         let lacks = |(_, in_progress): &(&String, &InProgress)| matches!(in_progress, InProgress::Preparation { .. });
-        let awaits_base =
-            |(_, in_progress): &(&String, &InProgress)| matches!(in_progress, InProgress::SnapshotBase { .. });
         reconcile::KnownAttempts {
-            snapshotting: self.in_progress.iter().filter(awaits_base).map(|(name, _)| name.clone()).collect(),
             fetching: self.in_progress.iter().filter(lacks).map(|(name, _)| name.clone()).collect(),
             in_progress: self.in_progress.keys().cloned().collect(),
             failures: self.failed.iter().map(message).collect(),
@@ -120,14 +109,12 @@ impl Attempts {
     /// Returns the attempts to start now, with those that stop a unit first. Changes that are in progress or
     /// failed recently are excluded.
     ///
-    /// A start, and any stop that precedes it, waits until the runner is in the Nix store, and then for any base of its
-    /// snapshot.
+    /// A start, and any stop that precedes it, waits until the runner is in the Nix store.
     pub fn choose(
         &mut self,
         actions: Vec<UnitAction>,
         observed: &Observed,
         is_prepared: impl Fn(&VmUnit) -> bool,
-        needs_base: impl Fn(&VmUnit) -> bool,
     ) -> Vec<Attempt> {
         let by_name = group_by_name(actions);
 
@@ -137,7 +124,7 @@ impl Attempts {
         let now = Instant::now();
         let mut attempts = Vec::new();
         for (name, actions) in by_name {
-            attempts.extend(self.begin(name, actions, &is_prepared, &needs_base, now));
+            attempts.extend(self.begin(name, actions, &is_prepared, now));
         }
 
         // Stops go first, because they free the disks and taps that a start may need.
@@ -149,7 +136,6 @@ impl Attempts {
     fn forget_unwanted(&mut self, by_name: &ActionsByName, observed: &Observed) {
         self.failed.retain(|name, _| by_name.contains_key(name));
         self.prepared.retain(|name, _| by_name.contains_key(name));
-        self.based.retain(|name, _| by_name.contains_key(name));
 
         // A restart is complete only when the new generation runs, although its actions are done before that.
         self.restarts.retain(|instance, (generation, _)| {
@@ -171,7 +157,7 @@ impl Attempts {
                     started.take_if(|(unit, _)| must_give_way(unit, actions, observed, &is_prepared));
                     true
                 }
-                InProgress::Preparation { runner, .. } | InProgress::SnapshotBase { runner, .. } => {
+                InProgress::Preparation { runner, .. } => {
                     started(actions).is_some_and(|(unit, _)| unit.runner == *runner)
                 }
             }
@@ -183,7 +169,6 @@ impl Attempts {
         name: String,
         actions: Vec<UnitAction>,
         is_prepared: impl Fn(&VmUnit) -> bool,
-        needs_base: impl Fn(&VmUnit) -> bool,
         now: Instant,
     ) -> Option<Attempt> {
         let too_soon = self.failed.get(&name).is_some_and(|failure| {
@@ -192,22 +177,19 @@ impl Attempts {
         if too_soon || self.in_progress.contains_key(&name) {
             return None;
         }
-
-        let (wanted, dropped) = oneshot::channel();
-        let is_done = |step: &BTreeMap<String, StorePath>, unit: &VmUnit| step.get(&name) == Some(&unit.runner);
-        let (in_progress, work) = match started(&actions) {
-            Some((unit, change)) if !is_done(&self.prepared, unit) && !is_prepared(unit) => (
-                InProgress::Preparation { runner: unit.runner.clone(), _wanted: wanted },
+        let unprepared =
+            started(&actions).filter(|(unit, _)| self.prepared.get(&name) != Some(&unit.runner) && !is_prepared(unit));
+        let (in_progress, work) = if let Some((unit, change)) = unprepared {
+            let (wanted, dropped) = oneshot::channel();
+            let runner = unit.runner.clone();
+            (
+                InProgress::Preparation { runner, _wanted: wanted },
                 Work::Prepare(unit.clone(), Box::new(change.clone()), dropped),
-            ),
-            Some((unit, UnitChange::StartVm(..))) if !is_done(&self.based, unit) && needs_base(unit) => (
-                InProgress::SnapshotBase { runner: unit.runner.clone(), _wanted: wanted },
-                Work::SnapshotBase(unit.clone(), dropped),
-            ),
-            started => {
-                let started = started.map(|(unit, _)| (unit.clone(), wanted));
-                (InProgress::Change { started }, Work::Change(actions, dropped))
-            }
+            )
+        } else {
+            let (wanted, dropped) = oneshot::channel();
+            let started = started(&actions).map(|(unit, _)| (unit.clone(), wanted));
+            (InProgress::Change { started }, Work::Change(actions, dropped))
         };
         self.in_progress.insert(name.clone(), in_progress);
         Some(Attempt { name, work })
@@ -220,14 +202,10 @@ impl Attempts {
             AttemptOutcome::Cancelled => return,
             AttemptOutcome::Changed => {
                 self.failed.remove(&name);
-                self.based.remove(&name);
                 self.prepared.remove(&name);
             }
             AttemptOutcome::Prepared(runner) => {
                 self.prepared.insert(name.clone(), runner);
-            }
-            AttemptOutcome::Based(runner) => {
-                self.based.insert(name.clone(), runner);
             }
             AttemptOutcome::Failed(change, message) => {
                 self.prepared.remove(&name);
@@ -278,10 +256,6 @@ impl Attempt {
                     Ok(()) => AttemptOutcome::Prepared(unit.runner),
                     Err(error) => failed(&name, *change, &error),
                 },
-                _ = dropped => AttemptOutcome::Cancelled,
-            },
-            Work::SnapshotBase(unit, dropped) => tokio::select! {
-                () = units.take_snapshot_base(&unit) => AttemptOutcome::Based(unit.runner),
                 _ = dropped => AttemptOutcome::Cancelled,
             },
             Work::Change(actions, dropped) => perform(&name, actions, dropped, units, trace).await,
@@ -414,7 +388,7 @@ mod tests {
 
     /// Chooses attempts as if no runner were in the Nix store.
     fn choose(attempts: &mut Attempts, actions: Vec<UnitAction>) -> Vec<Attempt> {
-        attempts.choose(actions, &Observed::default(), |_| false, |_| false)
+        attempts.choose(actions, &Observed::default(), |_| false)
     }
 
     #[test]
@@ -425,29 +399,13 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_waits_once_for_the_base_of_its_snapshot_unless_the_update_is_reverted() {
-        let mut attempts = Attempts::default();
-        let choose =
-            |attempts: &mut Attempts, actions| attempts.choose(actions, &Observed::default(), |_| true, |_| true);
-        let restart = || vec![stop("web-0"), start("new")];
-        assert!(matches!(choose(&mut attempts, restart())[0].work, Work::SnapshotBase(..)));
-        assert!(choose(&mut attempts, restart()).is_empty());
-        assert!(choose(&mut attempts, vec![stop("web-0")])[0].has_a_stop());
-
-        let mut attempts = Attempts::default();
-        let Work::SnapshotBase(unit, _) = choose(&mut attempts, restart()).remove(0).work else { panic!("no base") };
-        attempts.record(FinishedAttempt { name: "web-0".to_owned(), outcome: AttemptOutcome::Based(unit.runner) });
-        assert!(choose(&mut attempts, restart())[0].has_a_stop());
-    }
-
-    #[test]
     fn stops_are_issued_before_starts() {
         let mut there = start("there");
         let mut attempts = Attempts::default();
         if let UnitChange::StartVm(unit, ..) = &mut there.change {
             unit.instance = "a-0".parse().unwrap();
         }
-        let chosen = attempts.choose(vec![there, stop("web-0")], &Observed::default(), |_| true, |_| false);
+        let chosen = attempts.choose(vec![there, stop("web-0")], &Observed::default(), |_| true);
         let names: Vec<&str> = chosen.iter().map(|attempt| &*attempt.name).collect();
         assert_eq!(names, ["web-0", "a-0"]);
     }
@@ -498,9 +456,7 @@ mod tests {
     fn a_runner_in_the_store_is_started_immediately() {
         let is_there = |unit: &VmUnit| unit.runner.as_str().ends_with("there");
         for (runner, at_once) in [("there", true), ("away", false)] {
-            let chosen =
-                Attempts::default()
-                    .choose(vec![stop("web-0"), start(runner)], &Observed::default(), is_there, |_| false);
+            let chosen = Attempts::default().choose(vec![stop("web-0"), start(runner)], &Observed::default(), is_there);
             let [Attempt { work, .. }] = &chosen[..] else { panic!("expected exactly one attempt") };
             assert_eq!(matches!(work, Work::Change(actions, _) if actions.len() == 2), at_once, "{runner}");
         }
@@ -525,14 +481,11 @@ mod tests {
         let begun = Observed { vms: [("web-0".parse().unwrap(), begun)].into(), ..Observed::default() };
         let is_waited_for = |wanted: Vec<UnitAction>, observed: &Observed, is_there: bool| {
             let mut attempts = Attempts::default();
-            let mut chosen = attempts.choose(vec![stop("web-0"), start("old")], observed, |_| true, |_| false);
+            let mut chosen = attempts.choose(vec![stop("web-0"), start("old")], observed, |_| true);
             let Work::Change(_, mut dropped) = chosen.remove(0).work else {
                 panic!("expected a change, because the runner is present")
             };
-            assert!(
-                attempts.choose(wanted, observed, |_| is_there, |_| false).is_empty(),
-                "the earlier attempt is still running"
-            );
+            assert!(attempts.choose(wanted, observed, |_| is_there).is_empty(), "the earlier attempt is still running");
             dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Empty)
         };
         let replaced = || vec![stop("web-0"), start("new")];
@@ -569,7 +522,7 @@ mod tests {
         let mut seen = |phase, actions| {
             let vm = ObservedVm { phase, installed: Some(unit.clone()), restarts: 0, last_exit: None };
             let observed = Observed { vms: [(id.clone(), vm)].into(), ..Observed::default() };
-            attempts.choose(actions, &observed, |_| true, |_| false);
+            attempts.choose(actions, &observed, |_| true);
             attempts.known().restarts.len()
         };
         assert_eq!(seen(UnitPhase::Running, vec![stop("web-0"), start("new")]), 1);

@@ -246,7 +246,8 @@ async fn restart(api: &AuthenticatedApi, instance: String) -> Result<ActionReply
 async fn prefetch(api: &AuthenticatedApi, instance: &str, to: String) -> Result<(), Status> {
     let runner = details::explain(api, instance).await?.instance.unwrap_or_default().runner;
     // If the target is unreachable, skip the prefetch and let the move decide.
-    if let Ok(response) = api.client().bring_runner(proto::BringRunnerRequest { host: to, runner }).await {
+    if let Ok(response) = api.client().bring_runner(proto::BringRunnerRequest { host: to, runner, updates: None }).await
+    {
         response.into_inner().message().await?;
     }
     Ok(())

@@ -47,13 +47,9 @@ pub trait HostUnits: Send + Sync + 'static {
     /// Fails if the path cannot be realised or is not a runner.
     fn prepare(&self, unit: &VmUnit) -> impl Future<Output = Result<(), UnitsError>> + Send;
 
-    /// Returns whether [`Self::take_snapshot_base`] may shorten the downtime of a running guest that restarts as this unit.
-    fn needs_snapshot_base(&self, _: &VmUnit) -> bool {
-        false
-    }
-
-    /// Takes the snapshot on which the one before an update builds. Dropping the future ends only the wait.
-    fn take_snapshot_base(&self, _: &VmUnit) -> impl Future<Output = ()> + Send {
+    /// Takes the snapshot on which the one before an instance's change to this runner builds, if that shortens its
+    /// downtime. Dropping the future ends only the wait.
+    fn take_snapshot_base(&self, _: &InstanceId, _: &StorePath) -> impl Future<Output = ()> + Send {
         async {}
     }
 

@@ -57,41 +57,31 @@ impl<N> Systemd<N> {
         run_dir::remove(&self.run_dir.vm_final_changes(&vm.instance)).map_err(file_error(&vm.instance.to_string()))
     }
 
-    /// Returns whether a QEMU guest has yet to stop for `vm`, which asks for a snapshot. Reads nothing on the volumes' disk.
-    pub(super) fn stops_for_snapshot(&self, vm: &VmUnit) -> bool {
-        let instance = &vm.instance;
+    /// Returns whether a QEMU guest has yet to stop for `runner`, which asks for a snapshot. Reads nothing on the volumes' disk.
+    fn stops_for_snapshot(&self, instance: &InstanceId, runner: &StorePath) -> bool {
         let Ok(Some(installed)) = self.run_dir.vm(instance).read() else { return false };
         // A restore has locked the volumes, and replaces them before the snapshot.
         let is_restoring = self.run_dir.volume_replacement(instance).exists();
         let is_stopping = self.run_dir.vm_run(instance).stop().exists();
-        installed.unit.runner != vm.runner
+        installed.unit.runner != *runner
             && Runner::of(&installed.unit.runner).uses_hypervisor("qemu")
-            && Runner::of(&vm.runner).snapshots_before_update()
+            && Runner::of(runner).snapshots_before_update()
             && !is_restoring
             && !is_stopping
     }
 
     /// Takes a snapshot of the running guest, and tells the launcher to record what changes until the power-off. After any
     /// failure, the snapshot before the update merely reads all data.
-    pub(super) async fn snapshot_before_stop(&self, vm: &VmUnit) {
-        if !self.is_snapshot_due(vm) {
+    pub(super) async fn snapshot_before_stop(&self, instance: &InstanceId, runner: &StorePath) {
+        if !self.stops_for_snapshot(instance, runner) {
             return;
         }
-        let instance = &vm.instance;
         if let Err(error) = self.run_volume_unit(format!("{SNAPSHOT_BASE_PREFIX}{instance}.service")).await {
             tracing::warn!(%instance, error = blixard_sys::error_chain(&error), "cannot take a snapshot before a stop");
         }
         if let Err(error) = self.run_dir.vm_final_changes(instance).write(&FinalChanges::default()) {
             tracing::warn!(%instance, error = blixard_sys::error_chain(&error), "cannot track a guest's final changes");
         }
-    }
-
-    /// Returns whether `vm` asks for a snapshot, and its volumes were last used by another runner.
-    fn is_snapshot_due(&self, vm: &VmUnit) -> bool {
-        let Some(note) = self.volumes.read_note(&vm.instance.to_string()) else { return false };
-        note.runner.as_ref() != Some(&vm.runner)
-            && !note.volumes.is_empty()
-            && Runner::of(&vm.runner).snapshots_before_update()
     }
 
     /// Creates the directory in which a VM's unit makes its working directory.
@@ -102,14 +92,14 @@ impl<N> Systemd<N> {
         self.with_volumes(create).await
     }
 
-    /// Takes a snapshot if one is due, and records the new runner.
+    /// Takes a snapshot if the VM asks for one and its volumes were last used by another runner. Records the new runner.
     pub(super) async fn snapshot_before_update(&self, vm: &VmUnit) -> Result<(), UnitsError> {
         let name = vm.instance.to_string();
         let Some(note) = self.volumes.read_note(&name) else { return Ok(()) };
         if note.runner.as_ref() == Some(&vm.runner) {
             return Ok(());
         }
-        if self.is_snapshot_due(vm) {
+        if Runner::of(&vm.runner).snapshots_before_update() && !note.volumes.is_empty() {
             self.run_volume_unit(format!("{SNAPSHOT_PREFIX}{name}.service")).await?;
         }
         self.record_runner(vm).await;
@@ -138,8 +128,8 @@ impl<N> Systemd<N> {
         }
     }
 
-    /// Starts a unit without a timeout. systemd limits the start of a job, and the leader fails an update whose snapshot
-    /// makes no progress.
+    /// Starts a unit without a timeout. systemd limits the start of a job, and the leader stops waiting for a snapshot
+    /// that makes no progress.
     async fn run_volume_unit(&self, unit: String) -> Result<(), UnitsError> {
         let begun = self.services.bus.begin_job("StartUnit", &(&*unit, "replace")).await;
         let job = begun.map_err(|source| UnitsError::Start { unit: unit.clone(), source })?;

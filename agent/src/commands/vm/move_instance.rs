@@ -249,7 +249,7 @@ pub async fn prefetch_runner(client: &mut Client, moved: &proto::Instance, to: &
     }
 
     // If the host is unreachable or too old, or the user is limited to VMs, leave any error to the move itself.
-    let request = proto::BringRunnerRequest { host: to.to_owned(), runner: runner.clone() };
+    let request = proto::BringRunnerRequest { host: to.to_owned(), runner: runner.clone(), updates: None };
     let Ok(response) = client.bring_runner(request).await else { return Ok(()) };
 
     let mut response = response.into_inner();

@@ -459,7 +459,12 @@ fn a_replicas_new_runner_is_fetched_before_the_decision_to_restart_it() {
     fixture.declare(&[("web", vm("b", 2))]);
     fixture.run_after(30);
     let [decision] = schedule(&fixture.state, fixture.later()).try_into().unwrap();
-    let expected = prefetch::Prefetch { node: NodeId(1), runner: vm("b", 2).runners[0].clone(), is_required: false };
+    let expected = prefetch::Prefetch {
+        node: NodeId(1),
+        runner: vm("b", 2).runners[0].clone(),
+        is_required: false,
+        updates: None,
+    };
     assert_eq!(prefetch::needed_for(&fixture.state, &decision), Some(expected));
 }
 
@@ -485,9 +490,6 @@ fn an_update_times_out_only_after_the_last_progress_of_its_snapshot() {
     assert!(!fails(now.into(), snapshot("web-0", 1, 29)));
     assert!(fails(now.into(), snapshot("web-0", 1, 30)), "the copy or the guest hangs");
     assert!(fails(now.into(), snapshot("web-0", 40, 0)), "a late retry");
-    let after_base = |start_minute| [snapshot("web-0", 1, 100), snapshot("web-0", start_minute, 0)].concat();
-    assert!(!fails(now.into(), after_base(129)), "the snapshot after a stop");
-    assert!(fails(now.into(), after_base(130)), "a late retry after a base");
     assert!(fails(now.into(), snapshot("db-0", 1, 0)));
     assert!(!fails(ClockMonitor::default().read(now, 0), Vec::new()), "a new leader");
     let shown = rollout_wait(&fixture.state, &Capacity::new(&fixture.state), &web(), now.into());

@@ -94,7 +94,8 @@ fn a_stop_waits_for_the_runner_on_its_target() {
         let [decision] = &fixture.decisions()[..] else { panic!("{:?}", fixture.decisions()) };
         prefetch::needed_for(&fixture.state, decision)
     };
-    let expected = |is_required| Some(Prefetch { node: NodeId(2), runner: web.runners[0].clone(), is_required });
+    let expected =
+        |is_required| Some(Prefetch { node: NodeId(2), runner: web.runners[0].clone(), is_required, updates: None });
     fixture.set_node(2, Availability::Active);
     assert_eq!(needed(&fixture), expected(true), "failback");
     fixture.set_node(1, Availability::Draining);
@@ -114,7 +115,10 @@ fn nothing_is_preempted_for_an_instance_that_cannot_start_there() {
     let mut fixture = running(1, &[("web", vm("web", 1))]);
     fixture.declare_with(json!({ "preemption": true }), &[("top", top.clone()), ("web", vm("web", 1))]);
     let needed = prefetch::needed_for(&fixture.state, &fixture.decisions()[0]);
-    assert_eq!(needed, Some(Prefetch { node: NodeId(1), runner: top.runners[0].clone(), is_required: true }));
+    assert_eq!(
+        needed,
+        Some(Prefetch { node: NodeId(1), runner: top.runners[0].clone(), is_required: true, updates: None })
+    );
     fixture.lack_runners(1, &top.runners);
     assert_eq!(fixture.decisions(), []);
 }
@@ -437,8 +441,35 @@ fn a_guest_keeps_its_placement_until_its_host_has_the_runner_of_its_update() {
     let [select] = fixture.decisions().try_into().unwrap();
     fixture.decide(select);
     let [place] = fixture.decisions().try_into().unwrap();
-    let expected = Prefetch { node: NodeId(1), runner: new.runners[0].clone(), is_required: true };
+    let expected = Prefetch { node: NodeId(1), runner: new.runners[0].clone(), is_required: true, updates: None };
     assert_eq!(prefetch::needed_for(&fixture.state, &place), Some(expected));
     fixture.lack_runners(1, &[]);
     assert_eq!(prefetch::needed_for(&fixture.state, &place), None);
+}
+
+#[test]
+fn a_guest_with_volumes_stays_in_service_until_its_host_has_prepared_the_snapshot_of_its_update() {
+    // A second copy makes the failover automatic, which takes a new placement.
+    for (copies, keeps_placement) in [(1, true), (2, false)] {
+        let new = VmSpec { runners: vm("new", 1).runners, ..db(copies) };
+        let mut fixture = Fixture::with_db(3, &db(1));
+        fixture.declare(&[("db", new.clone())]);
+        fixture.lack_runners(1, &[]);
+        fixture.decide(fixture.decisions().remove(0));
+
+        let stop = fixture.decisions().remove(0);
+        assert_eq!(matches!(stop, Command::Place { .. }), keeps_placement, "{stop:?}");
+        let needed = prefetch::needed_for(&fixture.state, &stop).unwrap();
+        assert_eq!((needed.node, &needed.runner, needed.updates), (NodeId(1), &new.runners[0], Some(id("db-0"))));
+    }
+}
+
+#[test]
+fn a_move_with_volumes_waits_for_the_runner_on_its_target() {
+    let mut fixture = Fixture::with_replica(3);
+    fixture.move_db(2);
+    fixture.pass_time(61);
+    let [stop] = fixture.decisions().try_into().unwrap();
+    let expected = Prefetch { node: NodeId(2), runner: db(2).runners[0].clone(), is_required: true, updates: None };
+    assert_eq!(prefetch::needed_for(&fixture.state, &stop), Some(expected));
 }

@@ -69,6 +69,8 @@ pub trait Instances: Send + Sync {
     fn login(&self, instance: &InstanceId) -> Result<String, String>;
     /// Fetches a runner into this host's Nix store, where it is kept for a day.
     async fn fetch_runner(&self, runner: StorePath) -> Result<(), String>;
+    /// Takes the base of the snapshot before an instance's change to `runner`, if that shortens its downtime.
+    async fn take_snapshot_base(&self, instance: InstanceId, runner: StorePath);
     /// Returns this host's resource usage.
     async fn host_usage(&self) -> Result<HostUsage, String>;
     /// Collects the machine's diagnostics, including those of `bridges` that exist on this host.
@@ -268,9 +270,14 @@ impl ApiService {
         request: &proto::BringRunnerRequest,
     ) -> Result<impl Stream<Item = Result<proto::BringRunnerReply, Status>> + use<>, Status> {
         let instances = Arc::clone(self.instances()?);
-        let runner = parse(&request.runner)?;
+        let runner: StorePath = parse(&request.runner)?;
+        let updated = request.updates.as_deref().map(parse).transpose()?;
         let reply = async move {
-            instances.fetch_runner(runner).await.map(|()| proto::BringRunnerReply {}).map_err(Status::unavailable)
+            instances.fetch_runner(runner.clone()).await.map_err(Status::unavailable)?;
+            if let Some(instance) = updated {
+                instances.take_snapshot_base(instance, runner).await;
+            }
+            Ok(proto::BringRunnerReply {})
         };
         Ok(reply.into_stream())
     }

@@ -117,7 +117,7 @@ fn describe(state: &State, vm: &VmName, wait: &RolloutWait) -> (String, Option<S
     match wait {
         RolloutWait::Ready(id) => state
             .desired_runner(id)
-            .and_then(|runner| describe_fetch(state, id, runner))
+            .and_then(|runner| describe_fetch(state, id, runner.clone()).or_else(|| describe_base(state, id, &runner)))
             .unwrap_or_else(|| (format!("{id} to become ready"), None)),
         RolloutWait::Recovery(id) => (format!("{id} to keep running after its last crash"), None),
         RolloutWait::Comparison(id, runner) => describe_fetch(state, id, runner.clone())
@@ -156,6 +156,13 @@ fn describe_fetch(state: &State, id: &InstanceId, runner: StorePath) -> Option<(
         RunnerPresence::Present | RunnerPresence::Unexamined => return None,
     };
     Some((format!("{host} to fetch the runner of {id}"), hint))
+}
+
+/// Like [`describe`], for an instance with volumes that runs on while its host may take the base of a snapshot.
+fn describe_base(state: &State, id: &InstanceId, runner: &StorePath) -> Option<(String, Option<String>)> {
+    let node = state.running_placement(id).filter(|placement| !placement.has_runner(runner))?.node;
+    (state.volumes_on(id) == Some(node))
+        .then(|| (format!("{} to prepare the update of {id}", state.name_of(node)), None))
 }
 
 /// Returns a problem if the VM's latest declaration failed to roll out.

@@ -176,25 +176,20 @@ impl Rollouts<'_> {
 
     /// Returns whether a snapshot may explain why an instance is `overrun_ms` past its timeout of `ready_ms`.
     ///
-    /// Each progress of a snapshot restarts the timeout. One that has begun after the original deadline counts only if
-    /// an earlier one had postponed that, as the base before a guest's stop does. Neither retries nor an operator's
-    /// snapshots can therefore postpone the failure forever.
+    /// Each progress of a snapshot restarts the timeout. One that has begun after the original deadline does not count,
+    /// so that neither retries nor an operator's snapshots postpone the failure forever.
     fn may_await_snapshot(&self, placement: &Placement, ready_ms: u64, overrun_ms: u64) -> bool {
         if placement.request.disk_mib == 0 {
             return false;
         }
         let Some(jobs) = &self.jobs else { return true };
         // A new leader may have missed the reports.
-        if self.clock.least_elapsed_ms(placement.placed_at) < ready_ms {
-            return true;
-        }
-
-        let snapshots = || jobs.iter().filter(|job| job.is_snapshot && job.instance == placement.unit.instance);
-        let timely = snapshots().filter(|snapshot| self.clock.elapsed_ms(snapshot.started_at) >= overrun_ms);
-        let Some(timely_idle_ms) = timely.map(|snapshot| snapshot.idle_ms).min() else { return false };
-        snapshots().any(|snapshot| {
-            snapshot.idle_ms < ready_ms && timely_idle_ms < self.clock.elapsed_ms(snapshot.started_at) + ready_ms
-        })
+        self.clock.least_elapsed_ms(placement.placed_at) < ready_ms
+            || jobs.iter().filter(|job| job.is_snapshot).any(|snapshot| {
+                snapshot.instance == placement.unit.instance
+                    && snapshot.idle_ms < ready_ms
+                    && self.clock.elapsed_ms(snapshot.started_at) >= overrun_ms
+            })
     }
 }
 
