@@ -74,7 +74,7 @@ in
       in
       unit // { serviceConfig = import ../lib/builds-views.nix unit.serviceConfig; };
 
-    # The leader waits for this before it restarts a VM, so that the next unit reads only what has changed since.
+    # The agent waits for this before it stops a VM, so that the next unit reads only what has changed since.
     "blixard-snapshot-base@" = recursiveUpdate (job "Snapshot of Blixard VM %i before its stop") {
       serviceConfig = {
         Type = "oneshot";
