@@ -2,6 +2,7 @@
 
 pub(super) mod batch;
 pub(super) mod capacity;
+pub(super) mod drain_copies;
 pub(super) mod explain;
 pub(super) mod failed_starts;
 pub(super) mod host_selection;

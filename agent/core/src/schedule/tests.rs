@@ -7,6 +7,7 @@ mod rule_drains;
 mod rules;
 mod runners;
 mod shared_storage;
+mod volume_drains;
 
 use blixard_model::command::{InstancePhase, NodeInfo, TaskSpec};
 use blixard_model::manifest::VmSpec;

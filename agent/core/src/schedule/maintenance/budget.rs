@@ -14,6 +14,7 @@ use blixard_model::manifest::VmSpec;
 use blixard_model::types::{Failover, InstanceId, NodeId, Timestamp, VmName};
 
 use crate::schedule::LeaderClock;
+use crate::schedule::placement::neighbours::{anchors, desired_instances};
 use crate::state::{Instance, Placement, State};
 
 /// How long a guest is assumed to keep serving while its host applies a change that needs no restart.
@@ -225,23 +226,31 @@ impl Tally {
 /// Returns the highest number of ready replicas that a stop on the node `drained` may be made to wait for.
 ///
 /// If an operator has accepted that a drain leaves the VM down, replicas that can run only on the drained node are not
-/// awaited. Otherwise the only host of a cluster, or the host of all of a VM's volumes, could never be drained.
+/// awaited. Otherwise the only host of a cluster, or the host of all of a VM's volumes or anchors, could never be drained.
 fn attainable(state: &State, name: &VmName, drained: NodeId) -> usize {
     let is_accepted = state.is_evacuating(drained) && state.accepts_downtime(drained, name);
     let Some(vm) = is_accepted.then(|| state.vm(name)).flatten() else { return usize::MAX };
     let is_any_open =
         state.nodes().values().any(|node| crate::schedule::placement::unfit::unschedulable_reason(node).is_none());
     let stays = |node: NodeId| !state.is_evacuating(node);
+    let has_anchors = !anchors(state, name).any(|anchor| is_left_down(state, anchor));
     let can_run = |(other, instance): &(&InstanceId, &Instance)| {
-        node_of(instance).is_some_and(stays)
-            || instance.standby().is_some_and(|standby| standby.copy.is_current() && stays(standby.node))
-            || (is_any_open && state.required_node(other, &vm.spec) != Some(drained))
+        let standby = instance.standby().filter(|standby| standby.copy.is_current() || standby.handover.is_some());
+        let can_leave = standby.is_some_and(|standby| stays(standby.node))
+            || (is_any_open && state.required_node(other, &vm.spec) != Some(drained));
+        node_of(instance).is_some_and(stays) || (has_anchors && can_leave)
     };
     state
         .instances_of(name)
         .filter(|(other, _)| usize::from(other.replica) < vm.spec.runners.len())
         .filter(can_run)
         .count()
+}
+
+/// Returns whether a VM should run, but none of its instances has a node or is moving to one.
+fn is_left_down(state: &State, vm: &VmName) -> bool {
+    let has_node = |(_, instance): (_, &Instance)| instance.placement.is_some() || instance.next_node().is_some();
+    state.desired_replicas(vm) > 0 && !desired_instances(state, vm).any(has_node)
 }
 
 fn node_of(instance: &Instance) -> Option<NodeId> {

@@ -14,6 +14,7 @@
 //! so they stop last, and need no other node.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use blixard_model::command::{Command, Downtime, InstancePhase};
 use blixard_model::migration::BlockedReason;
@@ -24,7 +25,7 @@ use super::migrations::{self, DrainMethod};
 use super::stop_order;
 use crate::schedule::placement::host_selection::Search;
 use crate::schedule::placement::neighbours::{anchors, dependents, desired_instances};
-use crate::schedule::placement::{standbys, start_order, unfit_standbys};
+use crate::schedule::placement::{drain_copies, standbys, start_order, unfit_standbys};
 use crate::schedule::{LeaderClock, stop_for};
 use crate::state::{Instance, Placement, State};
 
@@ -125,6 +126,7 @@ fn choose_eviction<'a>(
     let mut late = None;
     let mut is_late_turn_taken = false;
     let mut staying_down = Vec::new();
+    let mut moving_later = BTreeSet::new();
     let mut is_room_kept = false;
     let mut is_room_kept_for_order = false;
     for (id, placement) in placed {
@@ -144,12 +146,16 @@ fn choose_eviction<'a>(
                 is_late_turn_taken |= predecessors.iter().all(|other| state.running_placement(other).is_none());
             }
             Err(wait) if is_brief(state, id, &wait, clock) => is_room_kept |= keep_room(search, id),
+            Err(DrainWait::Copy | DrainWait::Anchor(_)) => _ = moving_later.insert(&id.vm),
             Err(_) => {}
         }
     }
     if late.is_some() || is_room_kept {
         return late;
     }
+
+    // A replica that stays down must serve while the others move.
+    staying_down.retain(|(id, _)| !moving_later.contains(&id.vm));
 
     // An instance that waits for the stop order may be waiting for one that stays down. Those without a start order go
     // after it while any stop is in progress. Otherwise it may be waiting for them indirectly.
@@ -279,6 +285,14 @@ fn check_stop(
     let is_announced = is_accepted && *state.accepted_downtime(Some(placement.node)) != Downtime::All;
     if !is_announced && awaits_copy(search, id, placement) {
         return Err(DrainWait::Copy);
+    }
+
+    // Downtime is accepted for a whole VM, although the plan may have named only another of its replicas.
+    let may_wait = !is_announced || state.desired_replicas(&id.vm) > 1;
+    if may_wait && drain_copies::will_move(search, id) {
+        let is_ready = state.standby(id).is_some_and(standbys::is_ready);
+        let anchor = awaited_anchor(state, id, placement.node).filter(|_| is_ready);
+        return Err(anchor.map_or(DrainWait::Copy, |anchor| DrainWait::Anchor(anchor.clone())));
     }
     if is_accepted { Ok(None) } else { Err(DrainWait::NoHost) }
 }

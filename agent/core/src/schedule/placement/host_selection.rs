@@ -13,9 +13,9 @@ use blixard_model::types::{InstanceId, Labels, NodeId, Resources, VmName};
 use super::capacity::{Capacity, Room};
 use super::neighbours::{Neighbours, PlacementRole, Tentative};
 use super::ranking::{Rank, Ranking, Spread};
-use super::standbys;
 use super::strategy::Candidates;
 use super::unfit::{Demand, PlacementRequest, Requirements};
+use super::{drain_copies, standbys};
 use crate::schedule::maintenance::migrations;
 use crate::state::{Instance, Node, Placement, State};
 
@@ -149,6 +149,10 @@ impl<'a> Search<'a> {
 
     /// Returns the node that would become an instance's standby.
     pub fn standby_candidate(&mut self, id: &InstanceId, spec: &VmSpec, primary: NodeId) -> Option<NodeId> {
+        if !spec.volumes.is_replicated() {
+            return drain_copies::target(self, id, spec);
+        }
+
         let state = self.state;
         let ranking = self.ranking(id, PlacementRole::Standby, None);
         let spread = self.spread(&id.vm).around(primary);
@@ -158,9 +162,6 @@ impl<'a> Search<'a> {
 
         if let Some((_, node)) = self.best(&request, &ranking, &spread, lacks_copy) {
             return Some(node);
-        }
-        if !spec.volumes.is_replicated() {
-            return None;
         }
 
         // A standby protects the data even if it cannot run the instance yet.

@@ -69,7 +69,7 @@ pub(crate) enum PlacementRole {
     Free,
     /// An instance whose volumes or standby are on the node, or that is pinned to it.
     Bound,
-    /// A standby. Two standbys may share a node, because one failure activates only one of them.
+    /// The standby of a replicated VM. Two standbys may share a node, because one failure activates only one of them.
     Standby,
 }
 

@@ -6,6 +6,7 @@ use blixard_model::manifest::{Constraints, PlacementRules};
 use blixard_model::types::{InstanceId, NodeId, Resources, VmName};
 
 use super::neighbours::{Neighbours, PlacementRole, Tentative, anchors, dependents, desired_instances, share};
+use super::standbys::moves_for_drain;
 use super::unfit::check_constraints;
 use crate::state::{Instance, Node, State};
 
@@ -193,8 +194,11 @@ impl<'a> Ranking<'a> {
                     return;
                 }
 
-                let demand = instance.volumes_on().is_none().then(|| (spec.constraints(), state.request(&spec)));
-                let nodes = [node, tentative.standby_of(id, instance)];
+                let standby = tentative.standby_of(id, instance);
+                let is_free =
+                    instance.volumes_on().is_none() || (standby.is_none() && moves_for_drain(state, id, &spec));
+                let demand = is_free.then(|| (spec.constraints(), state.request(&spec)));
+                let nodes = [node, standby];
                 self.dependents.push(Dependent { nodes, demand, other_anchors: other_anchors.clone() });
                 self.add_dependents(state, tentative, id);
             }

@@ -6,7 +6,7 @@ use blixard_model::replication::{CopyMode, CopyState, Standby, StandbyDecision, 
 use blixard_model::types::{InstanceId, NodeId};
 
 use super::host_selection::Search;
-use super::unfit;
+use super::{drain_copies, unfit};
 use crate::schedule::maintenance::budget::DisruptionBudgets;
 use crate::schedule::{LeaderClock, stop_for};
 use crate::state::{Instance, State};
@@ -39,7 +39,11 @@ pub(crate) fn decide(
     let (mode, request) = state.standby_terms(id)?;
     let is_lost = is_lost(state, standby, &declared, clock);
     let is_over = match standby.handover {
-        Some(_) => is_lost || !is_handover_possible(search, id, instance, standby),
+        Some(_) => {
+            is_lost
+                || !is_handover_possible(search, id, instance, standby)
+                || is_misplaced(search, id, instance, standby)
+        }
         None => mode == CopyMode::Move && state.is_alive(primary),
     };
     let falls_back = state.previous_standby(id).is_some() && instance.placement.is_none() && !state.is_alive(primary);
@@ -121,6 +125,15 @@ fn is_handover_possible(search: &Search<'_>, id: &InstanceId, instance: &Instanc
             !can_stay || !should_run(state, id, instance) || search.fits_on_standby(id)
         }
     }
+}
+
+/// Returns whether a drain's copy is on a node where the placement rules will not let its instance start.
+fn is_misplaced(search: &mut Search<'_>, id: &InstanceId, instance: &Instance, standby: &Standby) -> bool {
+    // No anchor is expected on an unreachable node, but the copy has its own timeout for that.
+    standby.handover == Some(VolumeHandover::Drain)
+        && search.state.is_alive(standby.node)
+        && should_run(search.state, id, instance)
+        && !drain_copies::is_allowed(search, id, standby.node)
 }
 
 fn should_run(state: &State, id: &InstanceId, instance: &Instance) -> bool {

@@ -10,10 +10,10 @@ use crate::predict::forecast::{Drain, DrainOutcome, DrainPlan, drain_plan};
 use crate::schedule::*;
 use crate::state::tests::{Fixture, id, node_info, register, ruled, vm};
 
-const DRAINED: NodeId = NodeId(1);
+pub(super) const DRAINED: NodeId = NodeId(1);
 
 /// Returns a cluster that runs `vms` on its first node. The other nodes are empty, and have `cpus` CPUs.
-fn on_first_node(vms: &[(&str, VmSpec)], cpus: &[u32]) -> Fixture {
+pub(super) fn on_first_node(vms: &[(&str, VmSpec)], cpus: &[u32]) -> Fixture {
     let with_cpus =
         |cpus| NodeInfo { resources: Resources { cpus, memory_mib: 1 << 20, ..node_info().resources }, ..node_info() };
     let mut fixture = Fixture::of_nodes(1 + cpus.len() as u64);
