@@ -67,6 +67,10 @@ class Host:
         while not self._set_disk_size(self._used_bytes()):  # more was written in between
             pass
 
+    def leave_free(self, free_bytes: int) -> None:
+        """Shrinks the disk to what it holds and `free_bytes`, until `free_disk`."""
+        assert self._set_disk_size(self._used_bytes() + free_bytes), f"{self.name}: cannot shrink its disk"
+
     def free_disk(self) -> None:
         assert self._set_disk_size(DISK_BYTES), f"{self.name}: its disk can't be as large as it was"
 

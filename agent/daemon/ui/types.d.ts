@@ -197,6 +197,7 @@ type Instance = {
   is_in_crash_loop: boolean;
   can_roll_back: boolean;
   is_paused_by_user: boolean;
+  pending_runner: string;
 };
 
 type InstanceDetails = {

@@ -459,6 +459,9 @@ pub struct Instance {
     /// Whether the state is paused because of a user. The pause of a backup or of a disk fault ends on its own.
     #[prost(bool, tag = "41")]
     pub is_paused_by_user: bool,
+    /// The runner that an update or a restart would give the instance. Empty unless it is placed with another one.
+    #[prost(string, tag = "42")]
+    pub pending_runner: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

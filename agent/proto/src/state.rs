@@ -9,7 +9,7 @@
 
 pub use blixard_model::types::Availability;
 
-use crate::api::{Instance, Migration, Node, Rollout, Standby, Task, Token, Volumes};
+use crate::api::{BringRunnerRequest, Instance, Migration, Node, Rollout, Standby, Task, Token, Volumes};
 
 /// An enum that the API sends as a string. A released label never changes.
 pub trait Label: Copy + 'static {
@@ -214,6 +214,16 @@ impl Instance {
     /// Returns whether the instance should be running but is not. An unrecognised state counts as down.
     pub fn is_down(&self) -> bool {
         self.state().is_none_or(InstanceState::is_down)
+    }
+
+    /// Returns the request that should precede a restart, if that updates a running guest with volumes.
+    pub fn update_preparation(&self) -> Option<BringRunnerRequest> {
+        let is_running_with_volumes = self.state() == Some(InstanceState::Running) && self.volumes_host == self.node;
+        (is_running_with_volumes && !self.pending_runner.is_empty()).then(|| BringRunnerRequest {
+            host: self.node.clone(),
+            runner: self.pending_runner.clone(),
+            updates: Some(self.name.clone()),
+        })
     }
 }
 

@@ -44,7 +44,7 @@ pub use repository::RepositoryJob;
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an operation waits for another to end before it is refused. This covers the cleanup of a killed job.
 const BRIEF_WAIT: Duration = Duration::from_secs(3);
-/// How long an operation waits for a test copy that it has asked to end, on a slow disk too.
+/// How long an operation waits for a test copy or a base that it has asked to end, on a slow disk too.
 const PREEMPTION_WAIT: Duration = Duration::from_secs(120);
 
 /// The result of a job that succeeded, or of a verification that found damage.
@@ -116,7 +116,7 @@ impl VolumeJobRun {
         }
     }
 
-    /// Waits until no other operation uses the volumes, for at most `limit`. A test copy is ended instead.
+    /// Waits until no other operation uses the volumes, for at most `limit`. A test copy or a base gives way.
     fn wait_for_lock(&self, mut limit: Duration) -> Result<VolumeLock, JobError> {
         let began = Instant::now();
         loop {

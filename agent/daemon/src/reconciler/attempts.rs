@@ -34,7 +34,7 @@ pub struct Attempts {
 enum InProgress {
     /// Units are being changed. If the last change starts or live-updates a VM, it may take as long as the guest does.
     /// Dropping the sender abandons that wait, so that a stop can interrupt the change.
-    Change { started: Option<(VmUnit, oneshot::Sender<()>)> },
+    Change { started: Option<(Box<UnitChange>, oneshot::Sender<()>)> },
     /// A runner is being fetched. Dropping the sender cancels the fetch and leaves no partial result.
     Preparation { runner: StorePath, _wanted: oneshot::Sender<()> },
 }
@@ -49,12 +49,7 @@ struct Failure {
 impl Failure {
     /// Returns the instance and the generation that could not be started or updated.
     fn generation(&self) -> Option<(InstanceId, Generation)> {
-        match &self.change {
-            UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) | UnitChange::ReceiveVm(unit, ..) => {
-                Some((unit.instance.clone(), unit.generation))
-            }
-            _ => None,
-        }
+        unit_of(&self.change).map(|unit| (unit.instance.clone(), unit.generation))
     }
 }
 
@@ -154,7 +149,7 @@ impl Attempts {
             let actions = by_name.get(name).map_or_default(Vec::as_slice);
             match in_progress {
                 InProgress::Change { started } => {
-                    started.take_if(|(unit, _)| must_give_way(unit, actions, observed, &is_prepared));
+                    started.take_if(|(change, _)| must_give_way(change, actions, observed, &is_prepared));
                     true
                 }
                 InProgress::Preparation { runner, .. } => {
@@ -188,7 +183,7 @@ impl Attempts {
             )
         } else {
             let (wanted, dropped) = oneshot::channel();
-            let started = started(&actions).map(|(unit, _)| (unit.clone(), wanted));
+            let started = started(&actions).map(|(_, change)| (Box::new(change.clone()), wanted));
             (InProgress::Change { started }, Work::Change(actions, dropped))
         };
         self.in_progress.insert(name.clone(), in_progress);
@@ -329,16 +324,22 @@ fn is_coming_up(instance: &InstanceId, generation: Generation, observed: &Observ
     vm.phase != UnitPhase::Running && vm.installed.as_ref().is_some_and(|unit| unit.generation == generation)
 }
 
-/// Returns whether the start of `unit`, which is in progress, must be abandoned for its instance's current `actions`.
+/// Returns whether a `start` that is in progress must be abandoned for its instance's current `actions`.
 fn must_give_way(
-    unit: &VmUnit,
+    start: &UnitChange,
     actions: &[UnitAction],
     observed: &Observed,
     is_prepared: impl Fn(&VmUnit) -> bool,
 ) -> bool {
-    // Only a stop interrupts a start. An instance without actions is in its desired state, so its start continues.
+    let Some(unit) = unit_of(start) else { return false };
+
+    // A rollback needs no stop if it comes during the old guest's shutdown or snapshot. A live update continues then,
+    // because nothing would undo half of it.
     if !actions.iter().any(|action| action.change.is_stop()) {
-        return false;
+        let mut wanted = actions.iter().filter_map(|action| unit_of(&action.change));
+        return matches!(start, UnitChange::StartVm(..))
+            && !has_begun(unit, observed)
+            && wanted.any(|next| next.runner != unit.runner);
     }
     let Some((next, _)) = started(actions) else { return true };
 
@@ -350,6 +351,14 @@ fn must_give_way(
 fn has_begun(unit: &VmUnit, observed: &Observed) -> bool {
     let seen = observed.vms.get(&unit.instance);
     seen.is_some_and(|seen| seen.phase != UnitPhase::Inactive && seen.installed.as_ref() == Some(unit))
+}
+
+/// Returns the definition of a VM that `change` installs.
+fn unit_of(change: &UnitChange) -> Option<&VmUnit> {
+    match change {
+        UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) | UnitChange::ReceiveVm(unit, ..) => Some(unit),
+        _ => None,
+    }
 }
 
 /// Returns the VM that `actions` start or live-update, and the change that does so.
@@ -497,6 +506,26 @@ mod tests {
         for wanted in [replaced(), vec![stop("web-0")]] {
             assert!(!is_waited_for(wanted, &Observed::default(), true));
         }
+    }
+
+    #[test]
+    fn a_rollback_abandons_a_start_that_has_not_begun_but_no_live_update() {
+        let update = |runner, reason| {
+            let unit = unit_of(&start(runner).change).unwrap().clone();
+            UnitAction { change: UnitChange::UpdateVm(unit, NodeEpoch(1)), reason }
+        };
+        let is_abandoned = |begun: Vec<UnitAction>, wanted: UnitAction| {
+            let mut attempts = Attempts::default();
+            let mut chosen = attempts.choose(begun, &Observed::default(), |_| true);
+            let Work::Change(_, mut dropped) = chosen.remove(0).work else { panic!("expected a change") };
+            attempts.choose(vec![wanted], &Observed::default(), |_| true);
+            dropped.try_recv() == Err(oneshot::error::TryRecvError::Closed)
+        };
+        let during_shutdown = || update("old", ChangeReason::LimitsChanged);
+
+        assert!(is_abandoned(vec![stop("web-0"), start("new")], during_shutdown()));
+        assert!(is_abandoned(vec![stop("web-0"), start("new")], start("old")));
+        assert!(!is_abandoned(vec![update("new", ChangeReason::RunnerChanged)], during_shutdown()));
     }
 
     #[test]

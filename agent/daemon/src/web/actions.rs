@@ -237,6 +237,13 @@ async fn force_off(api: &AuthenticatedApi, vm: String) -> Result<(), Status> {
 }
 
 async fn restart(api: &AuthenticatedApi, instance: String) -> Result<ActionReply, Status> {
+    // Any error is left to the restart itself, as in `blixard vm restart`.
+    if let Some(request) = details::explain(api, &instance).await?.instance.unwrap_or_default().update_preparation()
+        && let Ok(response) = api.client().bring_runner(request).await
+    {
+        _ = response.into_inner().message().await;
+    }
+
     let request = proto::RestartInstanceRequest { instance, ..<_>::default() };
     let begun = api.client().restart_instance(request).await?.into_inner();
     Ok(ActionReply::Begun { index: begun.index, generation: Some(begun.generation) })

@@ -68,9 +68,6 @@ async fn only_runners_of_vms_are_fetched_and_each_fetch_is_audited() {
         bring(through, host, "next-0").await.unwrap();
         bring(through, host, "web-0").await.expect("a rollback needs the previous runner");
     }
-    let updates = Some("web-0".to_owned());
-    let snapshot = proto::BringRunnerRequest { host: "alpha".to_owned(), runner: runner("next-0"), updates };
-    assert_eq!(server.client().await.bring_runner(snapshot).await.unwrap_err().code(), Code::PermissionDenied);
     wait_for("one audit event per fetch", async || {
         let mut events = history(&server, 0).await;
         events.retain(|event| event.reason.contains("fetch the runner") && event.person.contains('@'));

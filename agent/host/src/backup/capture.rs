@@ -53,7 +53,7 @@ pub struct Capture<'a> {
     files: BTreeMap<String, File>,
     /// The files that nothing may write to until the capture is finished, with their last change.
     frozen: BTreeMap<String, Option<(i64, i64, u64)>>,
-    /// The state in which the guest must stay until the capture is finished.
+    /// The state in which the guest must stay until the capture is finished. A snapshot in QEMU needs none.
     state: Option<RunState>,
     snapshot: Option<QemuSnapshot>,
     /// The changed pieces of each image of a stopped guest, as far as they are known.
@@ -135,8 +135,8 @@ impl<'a> Capture<'a> {
         }
 
         // Without a snapshot in QEMU, a running guest would write to the files while they are read.
-        capture.state = Some(guest.state());
-        if capture.snapshot.is_none() && matches!(capture.state, Some(RunState::Running { .. })) {
+        capture.state = capture.snapshot.is_none().then(|| guest.state());
+        if matches!(capture.state, Some(RunState::Running { .. })) {
             return Err(OperationError::Changed);
         }
 

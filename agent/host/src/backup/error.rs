@@ -122,6 +122,11 @@ impl OperationError {
         }
     }
 
+    /// Returns whether the target's file system is too full.
+    pub fn lacks_room(&self) -> bool {
+        matches!(self, Self::TargetFull(_) | Self::NoInodes(_) | Self::Space(SpaceError::Insufficient { .. }))
+    }
+
     /// Returns whether the backup directory or the repository does not exist.
     pub fn is_missing_target(&self) -> bool {
         matches!(self, Self::NoDirectory(_) | Self::Restic(ResticError::Missing { .. }))

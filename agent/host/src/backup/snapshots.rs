@@ -2,15 +2,15 @@
 
 use blixard_model::types::StorePath;
 
-use super::capture::CapturePurpose;
 use super::capture::qemu_snapshot::QemuSnapshot;
+use super::capture::{CapturePurpose, open_images};
 use super::catalog::{Backup, BackupMetadata, Catalog};
 use super::error::OperationError;
 use super::guest::RunState;
 use super::operation::{Made, Operation};
 use super::snapshot_index::Listings;
 use super::targets::directory::{DirectoryStore, is_snapshot_name};
-use super::targets::{BackupStore as _, Reuse};
+use super::targets::{BackupStore as _, Reuse, TargetDisk};
 
 /// Maximum number of snapshots of an instance. One before an update is taken even beyond it.
 pub const MAX_SNAPSHOTS: usize = 100;
@@ -82,23 +82,66 @@ impl Operation<'_> {
         remaining
     }
 
+    /// Returns whether [`Self::snapshot_before_stop`] may take a snapshot. This needs no lock.
+    pub fn may_take_base(&self) -> bool {
+        self.snapshots().is_incremental(self.encoding)
+            && matches!(self.guest.state(), RunState::Running { qmp_socket: Some(_) })
+    }
+
     /// Takes a snapshot of the running guest, so that the one [after its stop](Self::snapshot_before_update) reads only
-    /// what has changed. Returns `None` if that one could not build on it, or is a clone.
+    /// what has changed. If that one could not build on it, or is a clone, only checks the room, and returns `None`.
     ///
     /// # Errors
     /// No snapshot was taken, or an earlier base cannot be removed.
-    pub fn snapshot_before_stop(&self) -> Result<Option<Made>, OperationError> {
-        let mut store = self.snapshots();
-        let catalog = store.open_for_writing(self.progress)?;
-        if !store.is_incremental(self.encoding) || !self.is_captured_without_pause()? {
-            return Ok(None);
+    pub fn snapshot_before_stop(&self, rollback_runner: Option<&StorePath>) -> Result<Option<Made>, OperationError> {
+        // Whether the file system has reflinks shows only once the directory of the snapshots exists.
+        self.snapshots().open_for_writing(self.progress)?;
+        if !self.may_take_base() || !self.is_captured_without_pause()? {
+            return self.ensure_room_for_update(rollback_runner).map(|()| None);
         }
 
-        let name = catalog.free_name(self.now, BEFORE_STOP_PREFIX);
-        let made = self.add_snapshot(&mut store, &catalog, &name, |metadata| metadata.before_stop = true)?;
-        let pruned = self.prune_update_snapshots(&mut store, None, Some(&name));
+        let made = self.making_room(rollback_runner, |store, catalog| {
+            let name = catalog.free_name(self.now, BEFORE_STOP_PREFIX);
+            let made = self.add_snapshot(store, catalog, &name, |metadata| metadata.before_stop = true)?;
+            self.prune_update_snapshots(store, None, Some(&name)).map(|()| made)
+        });
         self.index_own_snapshots();
-        pruned.map(|()| Some(made))
+        made.map(Some)
+    }
+
+    /// Checks that [`Self::snapshot_before_update`] would not be refused for lack of room. This needs no lock.
+    ///
+    /// # Errors
+    /// It would be, or the volumes or snapshots cannot be opened.
+    pub fn ensure_room_for_update(&self, rollback_runner: Option<&StorePath>) -> Result<(), OperationError> {
+        let images = self.volumes.disks(self.instance)?.unwrap_or_default();
+        let files = open_images(self.volumes, self.instance, &images, self.guest)?;
+        self.making_room(rollback_runner, |store, catalog| {
+            store.build_on(base_in(catalog), Reuse::IfUnchanged, self.encoding);
+            store.ensure_space(&files.values().collect::<Vec<_>>(), TargetDisk::OfVolumes)
+        })
+    }
+
+    /// Runs `attempt`. If that lacks room, removes the snapshots that the update would remove, and runs it again.
+    fn making_room<T>(
+        &self,
+        rollback_runner: Option<&StorePath>,
+        attempt: impl Fn(&mut DirectoryStore, &Catalog) -> Result<T, OperationError>,
+    ) -> Result<T, OperationError> {
+        let mut store = self.snapshots();
+        let before = store.open_for_writing(self.progress)?;
+        let error = match attempt(&mut store, &before) {
+            Err(error) if error.lacks_room() => error,
+            done => return done,
+        };
+
+        self.prune_update_snapshots(&mut store, rollback_runner, None)?;
+        let remaining = store.catalog(self.progress)?;
+        if remaining.entries().len() == before.entries().len() {
+            return Err(error);
+        }
+        self.index_own_snapshots();
+        attempt(&mut store, &remaining)
     }
 
     /// Returns whether the guest runs, and would keep running while its volumes are copied.

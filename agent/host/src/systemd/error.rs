@@ -24,6 +24,14 @@ pub enum UnitsError {
         "{unit} did not succeed ({result})\nhint: see `blixard volume jobs`, or `journalctl -u {unit}` on its host"
     )]
     VolumeUnit { unit: String, result: String },
+    #[error(
+        "cannot take the snapshot of {instance} before its update\n\
+         hint: `blixard volume jobs` shows the cause, such as a full disk; fix that, or run `blixard vm rollback {vm}`",
+        vm = instance.vm
+    )]
+    NoSnapshot { instance: InstanceId },
+    #[error("the update of {instance} is being rolled back")]
+    RollingBack { instance: InstanceId },
     #[error(transparent)]
     Volumes(VolumesError),
     #[error("cannot connect to systemd")]

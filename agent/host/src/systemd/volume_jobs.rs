@@ -57,21 +57,20 @@ impl<N> Systemd<N> {
         run_dir::remove(&self.run_dir.vm_final_changes(&vm.instance)).map_err(file_error(&vm.instance.to_string()))
     }
 
-    /// Returns whether a QEMU guest has yet to stop for `runner`, which asks for a snapshot. Reads nothing on the volumes' disk.
+    /// Returns whether a guest has yet to stop for `runner`, which asks for a snapshot. Reads nothing on the volumes' disk.
     fn stops_for_snapshot(&self, instance: &InstanceId, runner: &StorePath) -> bool {
         let Ok(Some(installed)) = self.run_dir.vm(instance).read() else { return false };
         // A restore has locked the volumes, and replaces them before the snapshot.
         let is_restoring = self.run_dir.volume_replacement(instance).exists();
         let is_stopping = self.run_dir.vm_run(instance).stop().exists();
         installed.unit.runner != *runner
-            && Runner::of(&installed.unit.runner).uses_hypervisor("qemu")
             && Runner::of(runner).snapshots_before_update()
             && !is_restoring
             && !is_stopping
     }
 
-    /// Takes a snapshot of the running guest, and tells the launcher to record what changes until the power-off. After any
-    /// failure, the snapshot before the update merely reads all data.
+    /// Waits for room for the snapshot before an update, takes its base, and tells the launcher to record what changes
+    /// until the power-off. After any failure, that snapshot merely reads all data.
     pub(super) async fn snapshot_before_stop(&self, instance: &InstanceId, runner: &StorePath) {
         if !self.stops_for_snapshot(instance, runner) {
             return;
@@ -79,7 +78,10 @@ impl<N> Systemd<N> {
         if let Err(error) = self.run_volume_unit(format!("{SNAPSHOT_BASE_PREFIX}{instance}.service")).await {
             tracing::warn!(%instance, error = blixard_sys::error_chain(&error), "cannot take a snapshot before a stop");
         }
-        if let Err(error) = self.run_dir.vm_final_changes(instance).write(&FinalChanges::default()) {
+        let installed = self.run_dir.vm(instance).read().ok().flatten();
+        if installed.is_some_and(|installed| Runner::of(&installed.unit.runner).uses_hypervisor("qemu"))
+            && let Err(error) = self.run_dir.vm_final_changes(instance).write(&FinalChanges::default())
+        {
             tracing::warn!(%instance, error = blixard_sys::error_chain(&error), "cannot track a guest's final changes");
         }
     }
@@ -100,10 +102,13 @@ impl<N> Systemd<N> {
             return Ok(());
         }
         if Runner::of(&vm.runner).snapshots_before_update() && !note.volumes.is_empty() {
-            self.run_volume_unit(format!("{SNAPSHOT_PREFIX}{name}.service")).await?;
+            let taken = self.run_volume_unit(format!("{SNAPSHOT_PREFIX}{name}.service")).await;
+            taken.map_err(|error| match error {
+                UnitsError::VolumeUnit { .. } => UnitsError::NoSnapshot { instance: vm.instance.clone() },
+                error => error,
+            })?;
         }
-        self.record_runner(vm).await;
-        Ok(())
+        self.record_runner(vm).await
     }
 
     /// Records the runner of a VM that is about to be stopped or updated, if no start has done so: an older release has
@@ -114,18 +119,35 @@ impl<N> Systemd<N> {
             .read_note(&vm.instance.to_string())
             .is_some_and(|note| note.runner.is_none() || Runner::of(&vm.runner).image_digest().is_some())
         {
-            self.record_runner(vm).await;
+            _ = self.record_runner(vm).await;
         }
     }
 
-    async fn record_runner(&self, vm: &VmUnit) {
+    /// Records that a runner uses the volumes, unless a rollback keeps them for the runner that has last used them.
+    async fn record_runner(&self, vm: &VmUnit) -> Result<(), UnitsError> {
         let name = vm.instance.to_string();
         let runner = Some(vm.runner.clone());
-        let recorded = self.with_volumes(move |directory| directory.update_note(&name, |note| note.runner = runner));
-        // A full disk must not prevent a start or stop.
-        if let Err(error) = recorded.await {
-            tracing::warn!(error = blixard_sys::error_chain(&error), "cannot record the runner of a VM's volumes");
+        let marker = self.run_dir.volume_replacement(&vm.instance);
+        let recorded = self.with_volumes(move |directory| {
+            // The job writes its marker before it reads the note under the same lock, so one of the two sees the other.
+            let note = directory.update_note(&name, |note| {
+                let awaited = run_dir::read::<Option<StorePath>>(&marker).ok().flatten().flatten();
+                if awaited.is_none() || awaited != note.runner {
+                    note.runner.clone_from(&runner);
+                }
+            })?;
+            Ok(note.runner == runner)
+        });
+
+        match recorded.await {
+            Ok(true) => {}
+            Ok(false) => return Err(UnitsError::RollingBack { instance: vm.instance.clone() }),
+            // A full disk must not prevent a start or stop.
+            Err(error) => {
+                tracing::warn!(error = blixard_sys::error_chain(&error), "cannot record the runner of a VM's volumes");
+            }
         }
+        Ok(())
     }
 
     /// Starts a unit without a timeout. systemd limits the start of a job, and the leader stops waiting for a snapshot

@@ -61,6 +61,7 @@ pub struct ProgressReport {
 pub struct VolumeProgress {
     current: Mutex<Current>,
     cancelled: AtomicBool,
+    interrupted: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -102,10 +103,21 @@ impl VolumeProgress {
         self.cancelled.store(true, Ordering::Relaxed);
     }
 
+    /// Like [`Self::cancel`], until [`Self::take_interruption`] lets the operation try again.
+    pub fn interrupt(&self) {
+        self.interrupted.store(true, Ordering::Relaxed);
+    }
+
+    /// Ends an interruption, and returns whether there was one.
+    pub fn take_interruption(&self) -> bool {
+        self.interrupted.swap(false, Ordering::Relaxed)
+    }
+
     /// # Errors
-    /// The operation was cancelled.
+    /// The operation was cancelled or interrupted.
     pub fn check(&self) -> Result<(), Cancelled> {
-        if self.cancelled.load(Ordering::Relaxed) { Err(Cancelled) } else { Ok(()) }
+        let must_end = self.cancelled.load(Ordering::Relaxed) || self.interrupted.load(Ordering::Relaxed);
+        if must_end { Err(Cancelled) } else { Ok(()) }
     }
 
     pub fn report(&self) -> ProgressReport {

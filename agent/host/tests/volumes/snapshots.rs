@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use blixard_host::backup::capture::bitmaps::PIECE_BYTES;
+use blixard_host::backup::capture::{Capture, CapturePurpose};
 use blixard_host::backup::catalog::Incremental;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::RunState;
@@ -125,7 +126,7 @@ fn old_runner() -> StorePath {
 fn begin_update(host: &Host) -> Qemu {
     let qemu = boot(host, 3 * PIECE_BYTES);
     host.volumes.update_note("db-0", |note| note.runner = Some(old_runner())).unwrap();
-    host.operation().snapshot_before_stop().unwrap().unwrap();
+    host.operation().snapshot_before_stop(None).unwrap().unwrap();
     qemu.state().io("write -q 2M 4k");
     qemu
 }
@@ -186,7 +187,7 @@ fn a_later_snapshot_can_be_the_base_too() {
 fn the_bases_of_reverted_updates_do_not_accumulate() {
     let Some((_dir, host)) = host_without_reflinks() else { return };
     let qemu = begin_update(&host);
-    let latest = host.operation().snapshot_before_stop().unwrap().unwrap().entry.name;
+    let latest = host.operation().snapshot_before_stop(None).unwrap().unwrap().entry.name;
     assert_eq!(host.names(&host.operation().snapshots()), [latest]);
 
     power_off(&host, qemu);
@@ -199,7 +200,7 @@ fn no_base_is_taken_of_a_guest_that_it_would_pause() {
     let (_dir, host) = new_host();
     host.write("data.img", "data");
     host.state.replace(RunState::Running { qmp_socket: None });
-    assert!(host.operation().snapshot_before_stop().unwrap().is_none());
+    assert!(host.operation().snapshot_before_stop(None).unwrap().is_none());
 }
 
 #[test]
@@ -228,4 +229,16 @@ fn another_host_gets_the_data_of_a_snapshot_without_its_holes_and_can_check_it()
 
     fs::remove_file(&files_of(&image(&host, "one"))[0]).unwrap();
     assert!(read(0).unwrap_err().to_string().contains("damaged"));
+}
+
+#[test]
+fn a_guest_may_be_paused_while_qemu_preserves_its_disks() {
+    let (_dir, host) = new_host();
+    let _qemu = boot(&host, 3 * PIECE_BYTES);
+    let files = [("data.img".to_owned(), volume(&host))].into();
+    let mut capture =
+        Capture::take(&host.path(""), files, &host, CapturePurpose::Backup, None, &host.progress).unwrap();
+
+    host.state.replace(RunState::Paused);
+    capture.finish().unwrap();
 }

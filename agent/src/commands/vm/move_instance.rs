@@ -248,24 +248,30 @@ pub async fn prefetch_runner(client: &mut Client, moved: &proto::Instance, to: &
         return Ok(());
     }
 
-    // If the host is unreachable or too old, or the user is limited to VMs, leave any error to the move itself.
     let request = proto::BringRunnerRequest { host: to.to_owned(), runner: runner.clone(), updates: None };
+    let notice = format!("{to} is fetching the runner of {instance}; the instance keeps running");
+    bring_runner(client, request, &notice).await.map_err(|status| {
+        let why = format!("cannot fetch the runner on {to}, so {instance} was not moved: {}", status.message());
+        CliError::Rpc(tonic::Status::failed_precondition(why))
+    })
+}
+
+/// Waits for a host to fetch a runner, and prints `notice` if that takes long.
+pub(super) async fn bring_runner(
+    client: &mut Client,
+    request: proto::BringRunnerRequest,
+    notice: &str,
+) -> Result<(), tonic::Status> {
+    // If the host is unreachable or too old, or the user is limited to VMs, leave any error to the next request.
     let Ok(response) = client.bring_runner(request).await else { return Ok(()) };
 
     let mut response = response.into_inner();
     let mut fetched = std::pin::pin!(response.message());
-    let fetched = if let Ok(fetched) = tokio::time::timeout(NOTICE_DELAY, &mut fetched).await {
-        fetched
-    } else {
-        eprintln!("{to} is fetching the runner of {instance}; the instance keeps running");
-        fetched.await
-    };
-
-    if let Err(status) = fetched {
-        let why = format!("cannot fetch the runner on {to}, so {instance} was not moved: {}", status.message());
-        return Err(CliError::Rpc(tonic::Status::failed_precondition(why)));
+    if let Ok(fetched) = tokio::time::timeout(NOTICE_DELAY, &mut fetched).await {
+        return fetched.map(drop);
     }
-    Ok(())
+    eprintln!("{notice}");
+    fetched.await.map(drop)
 }
 
 /// Returns the progress of a move to `to` that was requested while the instance had `generation`.

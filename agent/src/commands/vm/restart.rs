@@ -9,7 +9,7 @@ use clap::Args;
 
 use super::batch::{VmBatch, checked_names};
 use super::budget::within_budget;
-use super::move_instance::move_progress;
+use super::move_instance::{bring_runner, move_progress};
 use crate::client::lookup::find;
 use crate::client::wait::watch;
 use crate::client::{Client, connect};
@@ -58,13 +58,22 @@ async fn restart_named(mut client: Client, args: &RestartArgs, name: &String, al
     // Instances that are down go first.
     named.sort_by_key(|instance| instance.state() == Some(InstanceState::Running));
 
-    for (number, proto::Instance { name: instance, .. }) in (1..).zip(&named) {
+    for (number, shown @ proto::Instance { name: instance, .. }) in (1..).zip(&named) {
         // Without --force, the disruption budget delays the next restart.
         if args.force && number > 1 {
             args.options
                 .output
                 .print_progress(&format!("restarting {instance} in {} s\n", RESTART_INTERVAL.as_secs()))?;
             tokio::time::sleep(RESTART_INTERVAL).await;
+        }
+
+        // Any error is left to the restart itself.
+        if let Some(request) = shown.update_preparation().filter(|_| !args.force) {
+            let notice = format!(
+                "{} is preparing the update of {instance}, which keeps running; see `blixard volume jobs`",
+                request.host
+            );
+            _ = bring_runner(&mut client, request, &notice).await;
         }
 
         let request = proto::RestartInstanceRequest { instance: instance.clone(), force: args.force, ..<_>::default() };

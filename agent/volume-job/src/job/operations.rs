@@ -49,7 +49,8 @@ impl VolumeJobRun {
         let is_starting = is_for_rollback && self.state() == RunState::Stopped;
         // Nobody would repeat an unattended job, so it waits its turn.
         let limit = if is_for_rollback { Duration::MAX } else { BRIEF_WAIT };
-        let locks_now = needs_lock(kind) && !is_starting && kind != VolumeOperation::Backup;
+        let locks_itself = kind == VolumeOperation::Backup || self.local.update == Some(UpdateSnapshot::Base);
+        let locks_now = needs_lock(kind) && !is_starting && !locks_itself;
         let _lock = if locks_now { Some(self.lock_volumes(limit)?) } else { None };
 
         match kind {

@@ -10,6 +10,7 @@ use blixard_host::backup::operation::Operation;
 use blixard_host::backup::restore::{RestoreRole, StagedRestore};
 use blixard_host::backup::snapshots::snapshot_for;
 use blixard_host::import::ImportError;
+use blixard_host::run_dir;
 use blixard_host::runner::Runner;
 use blixard_host::volumes::progress::VolumeStep;
 use blixard_model::types::{InstanceId, StorePath};
@@ -175,21 +176,56 @@ impl VolumeJobRun {
     /// Returns the instance to the snapshot from before its update, while its VM is rolled back.
     pub(super) fn undo_update(&self) -> Result<JobOutcome, JobError> {
         let runner = self.rollback_runner()?.ok_or(JobError::NoRollback)?;
-        let (target, _) = self.undo_source(&runner)?;
-        let catalog = target.store.catalog(&self.progress)?;
-        let Some(snapshot) = self.snapshot_before(&catalog, &runner)? else {
-            self.wait_for_peers()?;
-            self.cluster.roll_back(&self.instance)?;
+        if self.roll_back_if_unused(&runner)? {
             let message =
                 format!("{} last ran the previous configuration, so its volumes are unchanged", self.instance);
             return Ok(JobOutcome { message, ..JobOutcome::default() });
-        };
+        }
+
+        let (target, _) = self.undo_source(&runner)?;
+        let catalog = target.store.catalog(&self.progress)?;
+        let snapshot = snapshot_for(&catalog, &runner).ok_or_else(|| JobError::NoSnapshot(self.instance.clone()))?;
         let mut staged = self.stage(&target, snapshot, RestoreRole::Own)?;
         self.replace_at_restart(&staged, Some(&runner))?;
         staged.warnings.extend(self.start(StartAt::ItsHost)?);
         let message =
             format!("{} runs its previous configuration with the volumes of {}", self.instance, snapshot.name);
         Ok(JobOutcome { message, warnings: std::mem::take(&mut staged.warnings), backups: Vec::new() })
+    }
+
+    /// Rolls the VM back if `runner` was the last to use the volumes, and returns whether it was.
+    ///
+    /// The update goes on until the rollback, so a marker makes the agent keep other runners off the volumes.
+    fn roll_back_if_unused(&self, runner: &StorePath) -> Result<bool, JobError> {
+        let marker = self.run_dir.volume_replacement(&self.instance);
+        run_dir::write(&marker, &Some(runner)).map_err(JobError::Record)?;
+        let roll_back = || {
+            if !self.volumes.lock_notes().map(|_notes| self.has_data_of(runner))? {
+                return Ok(false);
+            }
+            let (target, _) = self.undo_source(runner)?;
+            self.ensure_not_rolled_back(&target.store.catalog(&self.progress)?, runner)?;
+            self.wait_for_peers()?;
+            self.cluster.roll_back(&self.instance)?;
+            self.wait_for_return(runner).map(|()| true)
+        };
+        let rolled_back = roll_back();
+        run_dir::remove(&marker).map_err(JobError::Record)?;
+        rolled_back
+    }
+
+    /// Waits until the instance's host has no start of the update left: the instance has `runner`, and has started.
+    fn wait_for_return(&self, runner: &StorePath) -> Result<(), JobError> {
+        self.progress.begin(VolumeStep::Starting, 0);
+        let is_on_its_way = |shown: proto::Instance| {
+            !shown.node.is_empty()
+                && (shown.runner != runner.as_str() || shown.state() == Some(InstanceState::Starting))
+        };
+        let began = Instant::now();
+        while began.elapsed() < STOP_TIMEOUT && self.cluster.instance(&self.instance)?.is_some_and(is_on_its_way) {
+            self.pause_briefly()?;
+        }
+        Ok(())
     }
 
     /// Fails if the instance has returned to `runner` with the data that a failed update left. Its snapshot is not

@@ -15,6 +15,7 @@ use super::backups::OpenTarget;
 use super::{JobError, JobOutcome, VolumeJobRun};
 use crate::UpdateSnapshot;
 
+mod base;
 mod store;
 
 use store::AllSnapshots;
@@ -113,7 +114,7 @@ impl VolumeJobRun {
         // The snapshots of an update must depend neither on a quorum nor on other hosts.
         let made = match self.local.update {
             None => Some(operation.snapshot(Some(&self.unused_name()?))?),
-            Some(UpdateSnapshot::Base) => operation.snapshot_before_stop()?,
+            Some(UpdateSnapshot::Base) => self.take_base(&operation)?,
             Some(UpdateSnapshot::Final) => {
                 Some(operation.snapshot_before_update(self.rollback_runner().ok().flatten().as_ref())?)
             }

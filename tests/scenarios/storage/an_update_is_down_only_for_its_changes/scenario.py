@@ -1,9 +1,12 @@
 """With `snapshotBeforeUpdate`, a stopped QEMU guest waits only for what it has changed since a snapshot before its stop."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 from guests.qmp import Monitor
 
 DIRECTORY = "/var/lib/blixard/vms/shop-0"
 SNAPSHOTS = "/var/lib/blixard/vms/.snapshots/shop-0"
+LOG = "/var/lib/blixard/vms/log-0"
 ROWS = "SELECT item FROM orders ORDER BY rowid"
 # The new runner notes the data that it finds, before its guest can change them.
 RELEASE = "touch bin/blixard-snapshot-before-update; sed -i '1a sha256sum < data.img > found' bin/microvm-run"
@@ -14,6 +17,37 @@ HELD = "[Service]\nExecStartPre=+/bin/cat /run/go"
 
 def shown():
     return row(status(alpha)["vms"], "instance", "shop-0")
+
+
+def release_shop(name, **settings):
+    """Deploys a release of the database that leaves the file `name` when it starts."""
+    wanted = manifest(alpha)
+    runner = add_changed_runner(alpha, before["runner"], RELEASE.replace("found", name))
+    wanted["vms"]["shop"] |= {"runners": [runner], "minHealthySeconds": 0, "probationSeconds": 0, **settings}
+    apply(alpha, wanted)
+
+
+def release_log(name):
+    """Deploys a release of a stand-in that appends `name` to its volume, and stops once the file `may-stop` exists."""
+    script = f"echo {name} >> data.img; trap 'until [ -e may-stop ]; do sleep 0.1; done; exit 0' USR1; tail -f /dev/null & wait"
+    plain = add_stand_in_runner(alpha, name, "kvmtool", script, 'touch stopping; kill -USR1 "$MAINPID"')
+    runner = add_changed_runner(alpha, plain, "touch bin/blixard-snapshot-before-update")
+    log = {"runners": [runner], "system": "x86_64-linux", "hypervisor": "kvmtool", "kvm": False, "vcpus": 1,
+           "memoryMiB": 32, "diskMiB": 1, "minHealthySeconds": 0, "probationSeconds": 0}
+    apply(alpha, manifest(alpha) | {"vms": {"log": log}})
+
+
+def logged():
+    return alpha.execute(f"cat {LOG}/data.img")[1].split()
+
+
+def wait_for_rollback(state):
+    wait_for("the rollback", lambda: status(alpha)["updates"], lambda seen: row(seen, "vm", "log")["state"] == state)
+
+
+def wait_for_jobs():
+    listing = "systemctl list-units --no-legend --state=activating 'blixard-snapshot*'"
+    wait_for("the snapshot jobs to end", lambda: alpha.succeed(listing), lambda units: not units.strip())
 
 
 with subtest("a database runs"):
@@ -55,6 +89,29 @@ with subtest("a rollback restores it"):
     wait_for_state(alpha, "shop-0", "running")
     assert sql(alpha, "shop-0", ROWS).split() == ["before"]
 
+with subtest("a first step that has locked the volumes gives way to a rollback"):
+    preemptible = "find /var/lib/blixard/vms -name shop-0.preemptible | grep ."
+    # The step takes the lock, and then waits for QEMU.
+    qemu = alpha.succeed("pgrep --full 'shop-0[.]sock'").strip()
+    alpha.succeed(f"kill -STOP {qemu}")
+    release_shop("reverted")
+    alpha.wait_until_succeeds(preemptible, timeout=MAX_WAIT)
+    rollback = ThreadPoolExecutor().submit(alpha.succeed, "blixard vm rollback shop --volumes --yes", timeout=MAX_WAIT)
+    alpha.wait_until_fails(preemptible, timeout=MAX_WAIT)
+    alpha.succeed(f"kill -CONT {qemu}")
+    assert "its volumes are unchanged" in rollback.result(MAX_WAIT)
+    wait_for_jobs()
+    alpha.succeed(f"kill -0 {qemu}", f"test ! -e {DIRECTORY}/reverted")
+
+with subtest("an update that a restart applies also reads only the last changes"):
+    alpha.succeed(f"for name in $(ls {SNAPSHOTS}); do blixard volume delete-snapshot shop-0 $name; done")
+    release_shop("restarted", updatePolicy="onRestart")
+    alpha.succeed("blixard vm restart shop", timeout=MAX_WAIT)
+    alpha.wait_until_succeeds(f"test -s {DIRECTORY}/restarted", timeout=MAX_WAIT)
+    metadata = json.loads(alpha.succeed(f"cat {SNAPSHOTS}/*/backup.json"))
+    assert metadata["incremental"]["read_bytes"] < metadata["allocated_bytes"] / 2, metadata
+    sql(alpha, "shop-0", "UPDATE orders SET item = item")
+
 with subtest("a QEMU that a killed launcher has left paused is ended, and its VM restarts"):
     restarts = shown()["restarts"]
     alpha.succeed("echo {} > /run/blixard/vms/shop-0.final-changes")
@@ -64,3 +121,33 @@ with subtest("a QEMU that a killed launcher has left paused is ended, and its VM
     monitor.close()
     wait_for("a restart", shown, lambda vm: vm["restarts"] > restarts and vm["state"] == "running")
     assert sql(alpha, "shop-0", ROWS).split() == ["before"]
+
+with subtest("a rollback during the old guest's shutdown keeps the new release off the volumes"):
+    release_log("good")
+    wait_for_state(alpha, "log-0", "running")
+    alpha.wait_until_succeeds("blixard volume ls | grep log-0 | grep ' used '", timeout=MAX_WAIT)
+    for number, flags in enumerate(["--volumes --yes", ""], start=2):
+        alpha.succeed(f"rm -f {LOG}/stopping {LOG}/may-stop")
+        release_log(f"bad{number}")
+        alpha.wait_for_file(f"{LOG}/stopping")
+        rollback = ThreadPoolExecutor().submit(alpha.succeed, f"blixard vm rollback log {flags}", timeout=MAX_WAIT)
+        wait_for_rollback("returning")
+        alpha.succeed(f"touch {LOG}/may-stop")
+        rollback.result(MAX_WAIT)
+        wait_for_rollback("returned")
+        assert wait_for("its start", logged, lambda seen, starts=number: len(seen) >= starts) == ["good"] * number
+
+with subtest("a guest keeps running until there is room for its snapshot, and the status says so"):
+    alpha.succeed(f"head -c 64M /dev/urandom > {LOG}/big.img")
+    alpha.leave_free(48 << 20)
+    for name in ("withdrawn", "large"):
+        release_log(name)
+        wait_for("the cause", lambda: alpha.execute("blixard status")[1], lambda said: "room for the snapshot" in said)
+        assert row(status(alpha)["vms"], "instance", "log-0")["state"] == "running"
+        if name == "withdrawn":
+            alpha.succeed("blixard vm rollback log", timeout=MAX_WAIT)
+            wait_for_jobs()
+    assert logged() == ["good"] * 3
+
+    alpha.free_disk()
+    wait_for("the update", logged, lambda seen: seen == ["good"] * 3 + ["large"])

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_core::schedule::JobProgress;
+use blixard_host::volumes::progress::VolumeStep;
 use blixard_model::limits;
 use blixard_model::types::{NodeName, Timestamp};
 use blixard_proto::api as proto;
@@ -75,10 +76,16 @@ fn store(reports: &watch::Sender<ReceivedReports>, host: NodeName, message: prot
 }
 
 /// Returns those of a host's `jobs` that have made progress since its `earlier` report. The progress of any
-/// job of the instance counts, because the snapshot before a live update waits for a backup.
+/// job of the instance counts, because the snapshot before a live update waits for a backup. So does the wait of a
+/// snapshot's base for room, since the guest must not be stopped before there is some.
 fn advancing_jobs<'a>(jobs: &'a [proto::VolumeJob], earlier: &[proto::VolumeJob]) -> Vec<&'a proto::VolumeJob> {
-    let instances: BTreeSet<_> =
-        jobs.iter().filter(|job| job.has_advanced(earlier)).map(proto::VolumeJob::instance).collect();
+    let is_waiting_base = |job: &proto::VolumeJob| {
+        job.operation() == Some(VolumeOperation::Snapshot)
+            && !job.is_finished()
+            && job.progress.as_ref().is_some_and(|progress| progress.step == VolumeStep::Waiting.as_str())
+    };
+    let advancing = jobs.iter().filter(|job| job.has_advanced(earlier) || is_waiting_base(job));
+    let instances: BTreeSet<_> = advancing.map(proto::VolumeJob::instance).collect();
     jobs.iter().filter(|job| instances.contains(&job.instance())).collect()
 }
 
@@ -165,6 +172,12 @@ mod tests {
             assert_eq!(advancing_jobs(&jobs(done_bytes), &jobs([0; 3])).len(), expected, "{done_bytes:?}");
         }
         assert_eq!(advancing_jobs(&jobs([1; 3]), &[]).len(), 0, "a new attempt is not progress");
+
+        let mut waiting = jobs([0; 3]);
+        for job in &mut waiting {
+            job.progress.as_mut().unwrap().step = VolumeStep::Waiting.as_str().to_owned();
+        }
+        assert_eq!(advancing_jobs(&waiting, &waiting).len(), 2, "only a snapshot's wait counts");
     }
 
     #[test]

@@ -16,14 +16,11 @@ use crate::api::{ApiCaller, parse, to_status};
 /// Refuses a runner that belongs to no VM, and records a user's request otherwise.
 pub async fn admit(handle: &Handle, request: &ReplayRequest) -> Result<(), Status> {
     let decoded = BringRunnerRequest::decode(request.body().message());
-    let BringRunnerRequest { host, runner, updates } =
+    let BringRunnerRequest { host, runner, .. } =
         decoded.map_err(|error| Status::invalid_argument(error.to_string()))?;
     let node = parse(&host)?;
     let runner: StorePath = parse(&runner)?;
     let caller = ApiCaller::read(request.headers());
-    if caller.is_some() && updates.is_some() {
-        return Err(Status::permission_denied("only the leader can prepare the update of an instance"));
-    }
 
     let mut vm = vm_of_runner(handle, &runner)?;
     if vm.is_none() {

@@ -145,6 +145,8 @@ impl<'a> InstanceViewer<'a> {
 
         let (request, runner, disk_limits) = configuration(state, id, placement, spec);
         let next_runner = state.uncompared_runner(id);
+        let pending_runner =
+            placement.and_then(|placed| state.desired_runner(id).filter(|next| !placed.has_runner(next)));
         let is_between_hosts = condition.state == InstanceState::Pending && placement.is_none();
         let previous_node = if is_between_hosts { inner.transit().from } else { None };
 
@@ -170,6 +172,7 @@ impl<'a> InstanceViewer<'a> {
             generation: placement.map_or(inner.generation, |placement| placement.unit.generation).0,
             runner: runner.map_or_default(ToString::to_string),
             next_runner: next_runner.as_ref().or(state.next_runner(id)).map_or_default(ToString::to_string),
+            pending_runner: pending_runner.map_or_default(|runner| runner.to_string()),
             can_roll_back: vm.is_some_and(|vm| state.check_rollback(&id.vm, vm).is_ok()),
             is_paused_by_user: condition.state == InstanceState::Paused && is_users_pause(placement, guest),
             outdated_hypervisor: migrations::outdated_hypervisor(state, id),
