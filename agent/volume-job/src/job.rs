@@ -37,7 +37,7 @@ use blixard_sys::{error_chain, wall_clock};
 use crate::cluster::{AgentSocket, BlockingClient};
 use crate::error::{JobError, JobStartError};
 use crate::recorder::Recorder;
-use crate::{LocalOptions, invalidate_copy};
+use crate::{LocalOptions, UpdateSnapshot, invalidate_copy};
 pub use operations::is_configured;
 pub use repository::RepositoryJob;
 
@@ -124,10 +124,17 @@ impl VolumeJobRun {
                 limit = limit.max(PREEMPTION_WAIT);
             }
             match self.volumes.lock_instance(&self.instance) {
-                Err(VolumesError::Busy { .. }) if began.elapsed() < limit => self.pause_briefly()?,
+                Err(VolumesError::Busy { .. }) if began.elapsed() < limit && !self.obstructs_restore() => {
+                    self.pause_briefly()?;
+                }
                 locked => return Ok(locked?),
             }
         }
+    }
+
+    /// Returns whether this job is part of a live update, for whose end a restore or rollback waits with the lock.
+    fn obstructs_restore(&self) -> bool {
+        self.local.update == Some(UpdateSnapshot::Final) && self.run_dir.volume_replacement(&self.instance).exists()
     }
 
     /// Locks the volumes, and discards any replacement for them that a killed job has left.

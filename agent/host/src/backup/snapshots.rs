@@ -4,13 +4,14 @@ use blixard_model::types::StorePath;
 
 use super::capture::qemu_snapshot::QemuSnapshot;
 use super::capture::{CapturePurpose, open_images};
-use super::catalog::{Backup, BackupMetadata, Catalog};
+use super::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry};
 use super::error::OperationError;
 use super::guest::RunState;
 use super::operation::{Made, Operation};
 use super::snapshot_index::Listings;
 use super::targets::directory::{DirectoryStore, is_snapshot_name};
 use super::targets::{BackupStore as _, Reuse, TargetDisk};
+use crate::files::space::{SpaceError, bytes_freed_by_removing, ensure_free};
 
 /// Maximum number of snapshots of an instance. One before an update is taken even beyond it.
 pub const MAX_SNAPSHOTS: usize = 100;
@@ -89,59 +90,51 @@ impl Operation<'_> {
     }
 
     /// Takes a snapshot of the running guest, so that the one [after its stop](Self::snapshot_before_update) reads only
-    /// what has changed. If that one could not build on it, or is a clone, only checks the room, and returns `None`.
+    /// what has changed. Returns `None` if that one could not build on it, is a clone, or only fits by itself.
     ///
     /// # Errors
-    /// No snapshot was taken, or an earlier base cannot be removed.
+    /// The snapshot after the stop may not fit either, the base has failed, or an earlier one cannot be removed.
     pub fn snapshot_before_stop(&self, rollback_runner: Option<&StorePath>) -> Result<Option<Made>, OperationError> {
-        // Whether the file system has reflinks shows only once the directory of the snapshots exists.
-        self.snapshots().open_for_writing(self.progress)?;
-        if !self.may_take_base() || !self.is_captured_without_pause()? {
-            return self.ensure_room_for_update(rollback_runner).map(|()| None);
+        match self.take_base() {
+            Ok(Some(made)) => Ok(Some(made)),
+            Err(error) if !error.lacks_room() => Err(error),
+            _ => self.ensure_room_for_update(rollback_runner).map(|()| None),
         }
-
-        let made = self.making_room(rollback_runner, |store, catalog| {
-            let name = catalog.free_name(self.now, BEFORE_STOP_PREFIX);
-            let made = self.add_snapshot(store, catalog, &name, |metadata| metadata.before_stop = true)?;
-            self.prune_update_snapshots(store, None, Some(&name)).map(|()| made)
-        });
-        self.index_own_snapshots();
-        made.map(Some)
     }
 
-    /// Checks that [`Self::snapshot_before_update`] would not be refused for lack of room. This needs no lock.
+    fn take_base(&self) -> Result<Option<Made>, OperationError> {
+        let mut store = self.snapshots();
+        let catalog = store.open_for_writing(self.progress)?;
+        if !self.may_take_base() || !self.is_captured_without_pause()? {
+            return Ok(None);
+        }
+
+        let name = catalog.free_name(self.now, BEFORE_STOP_PREFIX);
+        let made = self.add_snapshot(&mut store, &catalog, &name, |metadata| metadata.before_stop = true)?;
+        let pruned = self.prune_update_snapshots(&mut store, None, Some(&name));
+        self.index_own_snapshots();
+        pruned.map(|()| Some(made))
+    }
+
+    /// Checks that [`Self::snapshot_before_update`] fits even if all data have changed. The snapshots that it may remove
+    /// count as free space. This needs no lock.
     ///
     /// # Errors
-    /// It would be, or the volumes or snapshots cannot be opened.
+    /// It may not fit, or the volumes or snapshots cannot be opened.
     pub fn ensure_room_for_update(&self, rollback_runner: Option<&StorePath>) -> Result<(), OperationError> {
         let images = self.volumes.disks(self.instance)?.unwrap_or_default();
         let files = open_images(self.volumes, self.instance, &images, self.guest)?;
-        self.making_room(rollback_runner, |store, catalog| {
-            store.build_on(base_in(catalog), Reuse::IfUnchanged, self.encoding);
-            store.ensure_space(&files.values().collect::<Vec<_>>(), TargetDisk::OfVolumes)
-        })
-    }
-
-    /// Runs `attempt`. If that lacks room, removes the snapshots that the update would remove, and runs it again.
-    fn making_room<T>(
-        &self,
-        rollback_runner: Option<&StorePath>,
-        attempt: impl Fn(&mut DirectoryStore, &Catalog) -> Result<T, OperationError>,
-    ) -> Result<T, OperationError> {
         let mut store = self.snapshots();
-        let before = store.open_for_writing(self.progress)?;
-        let error = match attempt(&mut store, &before) {
-            Err(error) if error.lacks_room() => error,
-            done => return done,
-        };
+        let catalog = store.open_for_writing(self.progress)?;
 
-        self.prune_update_snapshots(&mut store, rollback_runner, None)?;
-        let remaining = store.catalog(self.progress)?;
-        if remaining.entries().len() == before.entries().len() {
-            return Err(error);
+        match store.ensure_space(&files.values().collect::<Vec<_>>(), TargetDisk::OfVolumes) {
+            Err(OperationError::Space(SpaceError::Insufficient { path, needed, .. })) => {
+                let surplus = surplus_of_updates(&catalog, rollback_runner, None);
+                let freed = bytes_freed_by_removing(surplus.iter().map(|entry| store.location_of(&entry.name).into()));
+                Ok(ensure_free(&path, needed.saturating_sub(freed))?)
+            }
+            checked => checked,
         }
-        self.index_own_snapshots();
-        attempt(&mut store, &remaining)
     }
 
     /// Returns whether the guest runs, and would keep running while its volumes are copied.
@@ -185,8 +178,6 @@ impl Operation<'_> {
         Ok(made)
     }
 
-    /// Removes the snapshots from before updates, except the `spared` one and the one for `rollback_runner`. If that
-    /// runner is unknown, removes only bases.
     fn prune_update_snapshots(
         &self,
         store: &mut DirectoryStore,
@@ -194,17 +185,7 @@ impl Operation<'_> {
         spared: Option<&str>,
     ) -> Result<(), OperationError> {
         let catalog = store.catalog(self.progress)?;
-
-        let for_rollback = rollback_runner.and_then(|runner| snapshot_for(&catalog, runner));
-        let needed = [spared, for_rollback.map(|snapshot| snapshot.name)];
-        let is_expendable =
-            |metadata: &BackupMetadata| metadata.before_stop || metadata.before_update && rollback_runner.is_some();
-        let surplus: Vec<_> = catalog
-            .backups()
-            .filter(|snapshot| is_expendable(snapshot.metadata) && !needed.contains(&Some(snapshot.name)))
-            .filter_map(|snapshot| catalog.get(snapshot.name))
-            .collect();
-        store.remove(&surplus, self.progress)
+        store.remove(&surplus_of_updates(&catalog, rollback_runner, spared), self.progress)
     }
 
     /// # Errors
@@ -218,6 +199,24 @@ impl Operation<'_> {
     fn index_own_snapshots(&self) {
         self.volumes.index_snapshots(self.instance, self.node, &Listings::new());
     }
+}
+
+/// Returns the snapshots from before updates, except the `spared` one and the one for `rollback_runner`. If that runner is
+/// unknown, returns only bases.
+fn surplus_of_updates<'c>(
+    catalog: &'c Catalog,
+    rollback_runner: Option<&StorePath>,
+    spared: Option<&str>,
+) -> Vec<&'c CatalogEntry> {
+    let for_rollback = rollback_runner.and_then(|runner| snapshot_for(catalog, runner));
+    let needed = [spared, for_rollback.map(|snapshot| snapshot.name)];
+    let is_expendable =
+        |metadata: &BackupMetadata| metadata.before_stop || metadata.before_update && rollback_runner.is_some();
+    catalog
+        .backups()
+        .filter(|snapshot| is_expendable(snapshot.metadata) && !needed.contains(&Some(snapshot.name)))
+        .filter_map(|snapshot| catalog.get(snapshot.name))
+        .collect()
 }
 
 /// Returns the snapshot with which a new one can share pieces.

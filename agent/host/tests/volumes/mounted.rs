@@ -123,6 +123,23 @@ fn as_root_a_snapshot_that_may_not_fit_leaves_half_of_the_free_space_to_the_gues
 }
 
 #[test]
+fn as_root_an_update_needs_room_for_all_data_but_counts_on_the_snapshot_that_it_replaces() {
+    let (_dir, host) = new_host();
+    let _disk = Mount::tmpfs(host.volumes.root(), 110);
+    host.write("data.img", "data");
+    host.fill("data.img", 0..40, 1);
+    let running = format!("/nix/store/{}-running", "a".repeat(32)).parse().unwrap();
+    let has_room = || host.operation().snapshot_before_stop(Some(&running)).map_err(|error| error.lacks_room());
+
+    host.operation().snapshot_before_update(None).unwrap();
+    assert!(matches!(has_room(), Ok(None)));
+    assert_eq!(host.names(&host.operation().snapshots()).len(), 1, "the update may still be reverted");
+
+    host.operation().snapshot(Some("shares-its-pieces")).unwrap();
+    assert!(matches!(has_room(), Err(true)));
+}
+
+#[test]
 fn as_root_a_target_without_free_inodes_says_so() {
     let (_dir, host) = new_host();
     let _target = Mount::tmpfs(&host.target(), 100);

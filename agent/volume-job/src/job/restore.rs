@@ -217,12 +217,15 @@ impl VolumeJobRun {
     /// Waits until the instance's host has no start of the update left: the instance has `runner`, and has started.
     fn wait_for_return(&self, runner: &StorePath) -> Result<(), JobError> {
         self.progress.begin(VolumeStep::Starting, 0);
-        let is_on_its_way = |shown: proto::Instance| {
-            !shown.node.is_empty()
-                && (shown.runner != runner.as_str() || shown.state() == Some(InstanceState::Starting))
-        };
         let began = Instant::now();
-        while began.elapsed() < STOP_TIMEOUT && self.cluster.instance(&self.instance)?.is_some_and(is_on_its_way) {
+        while let Some(shown) = self.cluster.instance(&self.instance)?.filter(|shown| !shown.node.is_empty()) {
+            let is_late = began.elapsed() > STOP_TIMEOUT;
+            if shown.runner == runner.as_str() && (is_late || shown.state() != Some(InstanceState::Starting)) {
+                break;
+            }
+            if is_late {
+                return Err(JobError::NotRestarted(self.instance.clone()));
+            }
             self.pause_briefly()?;
         }
         Ok(())

@@ -24,6 +24,9 @@ const FULL_DISK_BACKOFF: u32 = 10;
 impl VolumeJobRun {
     /// Returns `None` if the update gains nothing from a base, or is no longer pending.
     pub(super) fn take_base(&self, operation: &Operation<'_>) -> Result<Option<Made>, JobError> {
+        // The guest's stop would end a test copy anyway.
+        self.volumes.preempt(&self.instance);
+
         let mut due = Instant::now();
         while self.awaits_update() {
             let began = Instant::now();
@@ -52,7 +55,6 @@ impl VolumeJobRun {
 
     fn attempt_base(&self, operation: &Operation<'_>) -> Result<Option<Made>, JobError> {
         let rollback_runner = self.rollback_runner().ok().flatten();
-        self.volumes.preempt(&self.instance);
         let lock = match self.volumes.lock_preemptibly(&self.instance) {
             // Without a base to gain, the update does not wait for a long backup.
             Err(VolumesError::Busy { .. }) if !operation.may_take_base() => {
