@@ -175,6 +175,7 @@ mod tests {
 
         let mut waiting = jobs([0; 3]);
         for job in &mut waiting {
+            job.state = blixard_proto::state::JobState::Running.to_string();
             job.progress.as_mut().unwrap().step = VolumeStep::Waiting.as_str().to_owned();
         }
         assert_eq!(advancing_jobs(&waiting, &waiting).len(), 2, "only a snapshot's wait counts");
