@@ -1,5 +1,6 @@
 //! Decisions beyond a first placement: preemption, failback, rebalancing, and the capacity for a failover.
 
+pub(super) mod anchor_recall;
 pub(super) mod loss;
 pub(super) mod making_room;
 pub(super) mod new_cluster;

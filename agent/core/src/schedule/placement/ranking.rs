@@ -118,6 +118,8 @@ struct Dependent {
     nodes: [Option<NodeId>; 2],
     /// What it needs on any other node. `None` if its volumes tie it to `nodes`.
     demand: Option<(Constraints, Resources)>,
+    /// Whether it can follow to another node only by a copy that nothing has asked for.
+    needs_copy: bool,
     /// The nodes of each other VM that it must be with, as far as that VM has any.
     other_anchors: Vec<BTreeSet<NodeId>>,
 }
@@ -134,6 +136,8 @@ struct Follower<'a> {
 pub(crate) struct Ranking<'a> {
     pub neighbours: Neighbours<'a>,
     pub role: PlacementRole,
+    /// Whether a dependent whose volumes may be copied counts as able to follow.
+    pub allows_copies: bool,
     rules: Option<&'a PlacementRules>,
     dependents: Vec<Dependent>,
     /// The anchors of `dependents` that go to the ranked node.
@@ -156,6 +160,7 @@ impl<'a> Ranking<'a> {
         let mut ranking = Self {
             neighbours,
             role,
+            allows_copies: false,
             rules,
             dependents: Vec::new(),
             group: BTreeSet::new(),
@@ -197,9 +202,10 @@ impl<'a> Ranking<'a> {
                 let standby = tentative.standby_of(id, instance);
                 let is_free =
                     instance.volumes_on().is_none() || (standby.is_none() && moves_for_drain(state, id, &spec));
-                let demand = is_free.then(|| (spec.constraints(), state.request(&spec)));
+                let needs_copy = !is_free && (spec.volumes.is_replicated() || spec.volumes.move_on_drain);
+                let demand = (is_free || needs_copy).then(|| (spec.constraints(), state.request(&spec)));
                 let nodes = [node, standby];
-                self.dependents.push(Dependent { nodes, demand, other_anchors: other_anchors.clone() });
+                self.dependents.push(Dependent { nodes, demand, needs_copy, other_anchors: other_anchors.clone() });
                 self.add_dependents(state, tentative, id);
             }
         }
@@ -282,7 +288,8 @@ impl<'a> Ranking<'a> {
         for dependent in self.dependents.iter().filter(|dependent| !dependent.nodes.contains(&Some(node))) {
             match &dependent.demand {
                 Some((constraints, request))
-                    if request.fits_in(left)
+                    if (self.allows_copies || !dependent.needs_copy)
+                        && request.fits_in(left)
                         && dependent.other_anchors.iter().all(|nodes| nodes.contains(&node))
                         && check_constraints(member, constraints, &mut Err).is_ok() =>
                 {

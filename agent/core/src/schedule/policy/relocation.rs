@@ -58,6 +58,8 @@ impl Loads {
 pub(crate) enum Goal<'a> {
     /// The instance must leave its node.
     Rule,
+    /// An instance that must be with this one can start only on this node.
+    Dependent(NodeId),
     /// The VM has `failback`, or a host has joined a new cluster late.
     Failback,
     /// The operator or the cluster's policy asks for spread and balance. No volumes are copied for that.
@@ -101,6 +103,10 @@ pub(crate) fn find(
             let (_, to) = targets.best(search, |_| true)?;
             (to, RelocationReason::Rule)
         }
+        Goal::Dependent(home) => {
+            let (rank, to) = targets.best(search, |room| room.node == home)?;
+            (rank.stranded_dependents == 0).then_some((to, RelocationReason::Rule))?
+        }
         Goal::Failback => targets.better(search)?,
         Goal::Rebalance(loads) => {
             targets.better(search).or_else(|| even_out(search, &targets, id, placement, loads))?
@@ -138,7 +144,8 @@ impl<'a> Targets<'a> {
         let instance = &state.instances()[id];
 
         let avoided = instance.avoided_node(spec.runners.get(usize::from(id.replica)));
-        let ranking = search.ranking(id, PlacementRole::Free, avoided);
+        let mut ranking = search.ranking(id, PlacementRole::Free, avoided);
+        ranking.allows_copies = matches!(goal, Goal::Dependent(_));
         let mut spread = search.spread(&id.vm);
         spread.remove(placement.node);
         let rank_on = |room: Room| ranking.rank(&spread, room.node, &state.nodes()[&room.node], room.available());

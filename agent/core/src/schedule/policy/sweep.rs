@@ -10,6 +10,7 @@ use blixard_model::command::{Command, InstancePhase, RelocationReason, Schedulin
 use blixard_model::replication::StandbyDecision;
 use blixard_model::types::{InstanceId, NodeId};
 
+use super::anchor_recall;
 use super::new_cluster::LateHosts;
 use super::relocation::{self, Goal, Loads, Relocation};
 use crate::schedule::maintenance::budget::{DisruptionBudgets, ReplicaReadiness, readiness};
@@ -119,7 +120,7 @@ fn decide(
     clock: LeaderClock,
 ) -> Result<Option<Command>, Postponed> {
     let state = search.state;
-    let Some(placement) = relocation::settled_placement(state, id) else { return Ok(None) };
+    let Some(placement) = relocation::settled_placement(state, id) else { return recall_anchor(search, id, clock) };
 
     if state.rules(&id.vm).is_some() {
         let neighbours = search.ranking(id, PlacementRole::Bound, None).neighbours;
@@ -143,6 +144,19 @@ fn decide(
     if !is_ready || !is_stable(state, found.to, clock) {
         return Err(Postponed);
     }
+    start(state, found, placement, clock).map(Some)
+}
+
+/// Returns the decision that brings an anchor to the node of a pending instance.
+fn recall_anchor(search: &mut Search<'_>, id: &InstanceId, clock: LeaderClock) -> Result<Option<Command>, Postponed> {
+    let state = search.state;
+    // A request for a migration reserves nothing, so a second one could count on the same capacity.
+    if state.migrating_instances(None).next().is_some() {
+        return Ok(None);
+    }
+
+    let Some(found) = anchor_recall::next_move(search, id) else { return Ok(None) };
+    let Some(placement) = state.placement(&found.instance) else { return Ok(None) };
     start(state, found, placement, clock).map(Some)
 }
 

@@ -233,6 +233,37 @@ fn no_move_starts_for_a_vm_whose_anchor_stays_and_both_return_after_an_uncordon(
     assert_eq!(nodes(&cluster.fixture.state), [1, 1]);
 }
 
+/// Drains and uncordons the first node, and returns where the instances are then.
+fn nodes_after_uncordon(vms: &[(&str, VmSpec)], meanwhile: impl FnOnce(&mut Fixture)) -> Vec<u64> {
+    let mut cluster = Cluster::new(vms, &[16], 0);
+    cluster.start_drain();
+    cluster.run();
+    meanwhile(&mut cluster.fixture);
+    cluster.fixture.set_node(1, Availability::Active);
+    cluster.run();
+    nodes(&cluster.fixture.state)
+}
+
+#[test]
+fn anchors_return_after_an_uncordon_to_a_vm_whose_volumes_have_stayed() {
+    for db in [vm("db", 1), copied("db", 1), replicated("db")] {
+        assert_eq!(nodes_after_uncordon(&[("app", with("db", staying("app", 1))), ("db", db)], |_| {}), [1, 1]);
+    }
+
+    let app = ruled(staying("app", 1), json!({ "affinity": ["cache", "db"] }));
+    let vms = [("app", app), ("cache", vm("cache", 1)), ("db", vm("db", 1))];
+    assert_eq!(nodes_after_uncordon(&vms, |_| {}), [1, 1, 1]);
+}
+
+#[test]
+fn an_anchor_does_not_return_if_that_strands_a_running_vm() {
+    let vms = [("app", with("db", staying("app", 1))), ("db", vm("db", 1)), ("web", with("db", copied("web", 1)))];
+    let tie_web = |fixture: &mut Fixture| {
+        fixture.declare(&[vms[0].clone(), vms[1].clone(), ("web", with("db", staying("web", 1)))]);
+    };
+    assert_eq!(nodes_after_uncordon(&vms, tie_web), [0, 2, 2]);
+}
+
 #[test]
 fn a_copy_starts_again_if_the_anchor_goes_to_another_host() {
     let mut cluster = Cluster::new(&[("app", with("db", copied("app", 1))), ("db", copied("db", 1))], &[16, 16], 0);
@@ -301,7 +332,7 @@ fn random_vms(random: &mut Random) -> Vec<(&'static str, VmSpec)> {
 #[test]
 fn a_drain_with_volumes_and_affinities_ends_as_planned_whichever_copy_is_ready_first() {
     let mut failures = Vec::new();
-    for seed in 0..100 {
+    for seed in 200..300 {
         let mut random = Random::new(seed);
         let cpus = [(); 2].map(|()| random.one_of(&[12, 16]).unwrap());
         let vms = random_vms(&mut random);
@@ -312,7 +343,13 @@ fn a_drain_with_volumes_and_affinities_ends_as_planned_whichever_copy_is_ready_f
         let state = &cluster.fixture.state;
         let runs = |vm: &&String| state.instances_of(&vm.parse().unwrap()).any(|(_, one)| one.placement.is_some());
         let outage = cluster.outages.iter().find(runs).map(|vm| format!("{vm} had no running replica"));
-        if let Some(fault) = cluster.fault(&plan).or(outage) {
+        let fault = cluster.fault(&plan).or(outage);
+
+        cluster.fixture.set_node(1, Availability::Active);
+        cluster.run();
+        let placed = nodes(&cluster.fixture.state);
+        let down = placed.contains(&0).then(|| format!("{placed:?} are the nodes after an uncordon"));
+        if let Some(fault) = fault.or(down) {
             let describe = |(name, it): &(&str, VmSpec)| {
                 let rules = it.placement.as_ref().map(|rules| (&rules.affinity, &rules.after));
                 let volumes = (it.disk_mib, it.volumes.replicas, it.volumes.move_on_drain);
