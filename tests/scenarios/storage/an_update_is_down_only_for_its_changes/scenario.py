@@ -28,13 +28,17 @@ def release_shop(name, **settings):
 
 
 def release_log(name):
-    """Deploys a release of a stand-in that appends `name` to its volume, and stops once the file `may-stop` exists."""
-    script = f"echo {name} >> data.img; trap 'until [ -e may-stop ]; do sleep 0.1; done; exit 0' USR1; tail -f /dev/null & wait"
-    plain = add_stand_in_runner(alpha, name, "kvmtool", script, 'touch stopping; kill -USR1 "$MAINPID"')
+    """Deploys a release of a stand-in that appends `name` to its volume, and shuts down until `end_shutdown`."""
+    script = f"echo {name} >> data.img; trap 'exit 0' USR1; tail -f /dev/null & wait"
+    plain = add_stand_in_runner(alpha, name, "kvmtool", script, "touch stopping")
     runner = add_changed_runner(alpha, plain, "touch bin/blixard-snapshot-before-update")
     log = {"runners": [runner], "system": "x86_64-linux", "hypervisor": "kvmtool", "kvm": False, "vcpus": 1,
            "memoryMiB": 32, "diskMiB": 1, "minHealthySeconds": 0, "probationSeconds": 0}
     apply(alpha, manifest(alpha) | {"vms": {"log": log}})
+
+
+def end_shutdown():
+    alpha.succeed(f"rm {LOG}/stopping && systemctl kill --kill-whom=main --signal=USR1 blixard-vm@log-0")
 
 
 def logged():
@@ -127,12 +131,11 @@ with subtest("a rollback during the old guest's shutdown keeps the new release o
     wait_for_state(alpha, "log-0", "running")
     alpha.wait_until_succeeds("blixard volume ls | grep log-0 | grep ' used '", timeout=MAX_WAIT)
     for number, flags in enumerate(["--volumes --yes", ""], start=2):
-        alpha.succeed(f"rm -f {LOG}/stopping {LOG}/may-stop")
         release_log(f"bad{number}")
         alpha.wait_for_file(f"{LOG}/stopping")
         rollback = ThreadPoolExecutor().submit(alpha.succeed, f"blixard vm rollback log {flags}", timeout=MAX_WAIT)
         wait_for_rollback("returning")
-        alpha.succeed(f"touch {LOG}/may-stop")
+        end_shutdown()
         rollback.result(MAX_WAIT)
         wait_for_rollback("returned")
         assert wait_for("its start", logged, lambda seen, starts=number: len(seen) >= starts) == ["good"] * number
@@ -150,4 +153,7 @@ with subtest("a guest keeps running until there is room for its snapshot, and th
     assert logged() == ["good"] * 3
 
     alpha.free_disk()
+    alpha.wait_for_file(f"{LOG}/stopping")
+    end_shutdown()
     wait_for("the update", logged, lambda seen: seen == ["good"] * 3 + ["large"])
+    alpha.succeed("blixard vm stop log --force", timeout=MAX_WAIT)

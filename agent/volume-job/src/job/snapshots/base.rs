@@ -64,7 +64,6 @@ impl VolumeJobRun {
             locked => locked?,
         };
 
-        self.discard_replacement()?;
         Ok(self.interruptibly(&lock, || operation.snapshot_before_stop(rollback_runner.as_ref()))?)
     }
 
