@@ -195,7 +195,7 @@ impl VolumeJobRun {
 
     /// Rolls the VM back if `runner` was the last to use the volumes, and returns whether it was.
     ///
-    /// The update goes on until the rollback, so a marker makes the agent keep other runners off the volumes.
+    /// The update continues until the rollback, so a marker makes the agent keep other runners off the volumes.
     fn roll_back_if_unused(&self, runner: &StorePath) -> Result<bool, JobError> {
         let marker = self.run_dir.volume_replacement(&self.instance);
         run_dir::write(&marker, &Some(runner)).map_err(JobError::Record)?;

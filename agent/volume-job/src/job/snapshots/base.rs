@@ -16,7 +16,7 @@ use blixard_sys::ErrorText;
 
 use crate::job::{JobError, VolumeJobRun};
 
-/// How often the step checks whether it may go on. An operation that it gives way to polls the lock more often.
+/// How often the step checks whether it may continue. An operation that it gives way to polls the lock more often.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An attempt may fill half of the free space before it fails, so the next one waits this many times as long as it took.
 const FULL_DISK_BACKOFF: u32 = 10;
