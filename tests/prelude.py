@@ -241,10 +241,20 @@ def manifest(host):
     return json.loads(host.succeed("cat /etc/blixard/manifest.json"))
 
 
-def apply(host, wanted):
+def apply(host, wanted, revision=None):
     """Give the cluster another manifest, by hand."""
     host.succeed(f"cat > /run/wanted.json <<'END'\n{json.dumps(wanted)}\nEND")
-    return host.succeed("blixard apply /run/wanted.json", timeout=MAX_WAIT)
+    return host.succeed("blixard apply /run/wanted.json" + (f" --revision {revision}" if revision else ""), timeout=MAX_WAIT)
+
+
+def wait_for_runner(host, instance, runner):
+    """Waits until an instance is running with this runner, and no update or rollback of any VM is under way."""
+    def has_arrived(seen):
+        vm = row(seen["vms"], "instance", instance)
+        is_settled = all(update["state"] == "returned" for update in seen["updates"])
+        return is_settled and (vm.get("runner"), vm.get("state")) == (runner, "running")
+
+    wait_for(f"{instance} to run {runner}", lambda: status(host), has_arrived)
 
 
 def wait_for_leases(host):

@@ -179,15 +179,16 @@ Examples:
     Ssh(ssh::SshArgs),
     /// Copy files to or from a VM
     ///
-    /// The command runs scp with the login and tunnel of `blixard ssh`, and requires the same role. Exactly one of the
-    /// two paths is in a VM. A relative path there starts in the user's home directory, and wildcards in a source path
+    /// The command uses the login and tunnel of `blixard ssh`, and requires the same role. One of the two paths is in a
+    /// VM, or both if the source is a backup or snapshot. A relative path in a VM starts in the user's home directory, and wildcards in a source path
     /// there are expanded. Put `--` before a path that starts with a dash. The guest's SSH server must offer SFTP,
     /// which is the default on NixOS.
     #[command(after_long_help = "\
 Examples:
   blixard cp web-0:/etc/os-release .
   blixard cp -r ./site web-0:/var/www
-  blixard cp --backup web-0:/var/www/index.html .    # boots the latest backup as a test copy")]
+  blixard cp --backup web-0:/var/www/index.html .    # boots the latest backup as a test copy
+  blixard cp --snapshot --at 13:00 -r web-0:/var/www web-0:/var")]
     Cp(cp::CpArgs),
     /// Show CPU, memory, disk and network usage
     ///

@@ -29,4 +29,5 @@ pub mod vnc;
 pub mod volume;
 pub mod web;
 pub mod what_if;
+mod when;
 pub mod whoami;

@@ -64,7 +64,7 @@ pub enum CliError {
     #[error("cannot start {program}\nhint: check that {program} is in PATH")]
     Ssh { program: &'static str, source: std::io::Error },
     #[error(
-        "cannot copy: {why}\nhint: write exactly one path as INSTANCE:PATH, and start a local one with ./ if necessary"
+        "cannot copy: {why}\nhint: write a path in a VM as INSTANCE:PATH, and start a local one with ./ if necessary"
     )]
     CopySides { why: &'static str },
     #[error("cannot move {instance}: no other host is eligible{reasons}\nhint: see `blixard explain {instance}`")]

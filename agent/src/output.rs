@@ -5,6 +5,7 @@ pub mod terminal;
 
 pub mod error;
 pub mod format;
+pub mod history;
 pub mod json;
 pub mod migrations;
 pub mod plan;

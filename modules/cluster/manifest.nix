@@ -108,6 +108,16 @@ let
       placement = withoutNulls vm.placementRules;
       # `blixard check-manifest` refuses a prebuilt runner that creates an image, unless the size is stated.
       diskMiB = if vm.stated.runners && !vm.stated.diskMiB then null else vm.diskMiB;
+      restorePoints =
+        if vm.restorePoints == true then
+          { }
+        else if vm.restorePoints == false then
+          {
+            hourly = 0;
+            daily = 0;
+          }
+        else
+          vm.restorePoints;
       rootVolume = if vm.hasRootVolume then true else null;
       guestModule = if vm.hasPrivateLogin || vm.ready == "exec:blixard-ready" then true else null;
       sharesStore = if vm.storeShare == null then null else true;

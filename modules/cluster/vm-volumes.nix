@@ -21,6 +21,38 @@ let
 in
 {
   options = {
+    restorePoints = mkOption {
+      type = types.nullOr (
+        types.either types.bool (
+          types.submodule {
+            options = {
+              hourly = mkOption {
+                type = types.ints.between 0 255;
+                default = 24;
+                description = "Number of the latest hourly restore points to keep.";
+              };
+              daily = mkOption {
+                type = types.ints.between 0 255;
+                default = 7;
+                description = "Number of days whose first restore point is kept.";
+              };
+            };
+          }
+        )
+      );
+      default = null;
+      example = {
+        hourly = 48;
+        daily = 30;
+      };
+      description = ''
+        The snapshots that the host takes each hour and before each update, for `blixard vm rollback --to`. With null, a
+        QEMU guest keeps 24 hourly and 7 daily points, if the host's file system has reflinks or the guest has at most
+        32 GiB of data, and they take at most twice its data. With true or a set, any VM with local volumes gets points
+        without these limits; without reflinks, a guest that is not QEMU's is then paused each hour while its data are
+        read. With false, it gets none. Points only use disk space that is not reserved. A change does not restart the VM.
+      '';
+    };
     volumes = {
       replicas = mkOption {
         type = types.ints.between 1 2;

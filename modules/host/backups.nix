@@ -76,6 +76,7 @@ let
     lib.recursiveUpdate
       (scheduled "Backup of the volumes of Blixard VMs" [
         "backup"
+        "--scheduled"
         "--to"
         backups.directory
         "--keep"
@@ -183,8 +184,9 @@ in
       type = types.ints.positive;
       default = 7;
       description = ''
-        Number of backups to keep per instance and target. Older backups are removed after a new backup has succeeded,
-        except for the last backup of each volume.
+        Number of scheduled backups to keep per instance and target, and likewise of manual ones. The first scheduled
+        backup of each of as many days stays too. Older backups are removed after a new backup of their kind has
+        succeeded, except for the last backup of each volume.
       '';
     };
     nextWithinHours = mkOption {
@@ -213,7 +215,7 @@ in
         bootTest "Boot test of the restic backups of Blixard VMs" "restic"
       );
       blixard-backup-restic = mkIf hasRestic (
-        throughJobs "Backup of the volumes of Blixard VMs with restic" "backup" "restic" [ ]
+        throughJobs "Backup of the volumes of Blixard VMs with restic" "backup" "restic" [ "--scheduled" ]
       );
       blixard-backup-restic-verify = mkIf hasRestic (
         throughJobs "Verification of the restic backups of Blixard VMs" "verify" "restic" [ "--latest" ]

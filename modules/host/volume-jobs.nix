@@ -62,10 +62,38 @@ let
     };
   };
 
+  oneshot =
+    description: arguments:
+    recursiveUpdate (job description) {
+      serviceConfig = {
+        Type = "oneshot";
+        ExecStart = "${command} ${arguments}";
+      };
+    };
+
+  # A base that the agent no longer waits for would keep the snapshots locked.
+  bases = [
+    "blixard-snapshot-base@%i.service"
+    "blixard-restore-point-base@%i.service"
+  ];
+  afterBase = {
+    conflicts = bases;
+    after = bases;
+  };
+
   repository = lib.removePrefix "local:" (toString restic.repository);
   isLocal = lib.hasPrefix "/" repository;
 in
 {
+  config.systemd.timers.blixard-restore-points = mkIf cfg.enable {
+    wantedBy = [ "timers.target" ];
+    timerConfig = {
+      OnCalendar = "hourly";
+      # The default would delay the point of 13:00 by up to a minute, and so past the time that a user asks for.
+      AccuracySec = "1s";
+    };
+  };
+
   config.systemd.services = mkIf cfg.enable {
     # Snapshots, the cleanup after any job that was killed, and reseeds, which run the programs of a runner.
     "blixard-volume-job@" =
@@ -74,23 +102,20 @@ in
       in
       unit // { serviceConfig = import ../lib/builds-views.nix unit.serviceConfig; };
 
-    # The agent waits for this before it stops a VM, so that the next unit reads only what has changed since.
-    "blixard-snapshot-base@" = recursiveUpdate (job "Snapshot of Blixard VM %i before its stop") {
-      serviceConfig = {
-        Type = "oneshot";
-        ExecStart = "${command} before-stop %i";
-      };
-    };
+    # The agent waits for one of these before it stops a VM, so that the next unit reads only what has changed since.
+    "blixard-snapshot-base@" = oneshot "Snapshot of Blixard VM %i before its stop" "before-stop %i";
+    "blixard-restore-point-base@" =
+      oneshot "Restore point of Blixard VM %i before its stop" "point-before-stop %i";
 
-    # The agent waits for this before it starts a VM with a new runner.
-    "blixard-snapshot@" = recursiveUpdate (job "Snapshot of Blixard VM %i before its update") {
-      # A base that the agent no longer waits for would keep the snapshots locked.
-      conflicts = [ "blixard-snapshot-base@%i.service" ];
-      after = [ "blixard-snapshot-base@%i.service" ];
-      serviceConfig = {
-        Type = "oneshot";
-        ExecStart = "${command} before-update %i";
-      };
+    # The agent waits for one of these before it starts a VM with a new runner.
+    "blixard-snapshot@" =
+      oneshot "Snapshot of Blixard VM %i before its update" "before-update %i" // afterBase;
+    "blixard-restore-point@" =
+      oneshot "Restore point of Blixard VM %i before its update" "point-before-update %i" // afterBase;
+
+    blixard-restore-points = oneshot "Hourly restore points of Blixard VMs" "restore-points" // {
+      after = [ "blixard.service" ];
+      unitConfig.ConditionPathExists = "/run/blixard/api.sock";
     };
 
     "blixard-volume-job-directory@" = mkIf (directory != null) (

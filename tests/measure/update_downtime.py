@@ -1,4 +1,4 @@
-"""Measures the downtime of an update with `snapshotBeforeUpdate` against one without, for a guest with a database.
+"""Measures the downtime of an update of a guest with a database: with `snapshotBeforeUpdate`, a restore point, or neither.
 
 The time runs from the request to shut down until the new guest answers a query. BLIXARD_SIZES_MIB sets the data in the
 volume.
@@ -9,22 +9,25 @@ import itertools
 ROUNDS = int(os.environ.get("BLIXARD_ROUNDS", "3"))
 SIZES_MIB = [int(size) for size in os.environ.get("BLIXARD_SIZES_MIB", "100 1000").split()]
 IMAGE = "/var/lib/blixard/vms/shop-0/data.img"
-SIDES = {"with a snapshot": "touch bin/blixard-snapshot-before-update", "without": "true"}
+NO_POINTS = {"restorePoints": {"hourly": 0, "daily": 0}}
+# Each side's change to the runner, and its fields of the VM.
+SIDES = {"with a snapshot": ("touch bin/blixard-snapshot-before-update", NO_POINTS), "with a point": ("true", {}),
+         "without": ("true", NO_POINTS)}
 releases = itertools.count()
 
 
-def declare(change):
+def declare(change, fields):
     """Deploys a new release, and returns once its guest has started."""
     note = f"echo {next(releases)} > share/microvm/note; {change}"
     runner = add_changed_runner(delta, original, note)
     shop = manifest(alpha)["vms"]["web"] | {"runners": [runner], "diskMiB": 32 + max(SIZES_MIB), "host": "delta"}
-    apply(alpha, manifest(alpha) | {"vms": {"shop": shop | {"minHealthySeconds": 0, "probationSeconds": 0}}})
+    apply(alpha, manifest(alpha) | {"vms": {"shop": shop | fields | {"minHealthySeconds": 0, "probationSeconds": 0}}})
     delta.wait_until_succeeds(f"grep {runner} /run/blixard/vms/shop-0.booted", timeout=ROUND_TIMEOUT)
 
 
-def downtime_ms(change):
+def downtime_ms(change, fields):
     sql(delta, "shop-0", "INSERT INTO orders VALUES (randomblob(100000))")
-    declare(change)
+    declare(change, fields)
     sql(delta, "shop-0", "SELECT count(*) FROM orders")
     answered_at = time.time()
     wait_for_state(alpha, "shop-0", "running")
@@ -40,7 +43,7 @@ def percent_read():
 time_limit(900)
 start_cluster()
 original = delta.succeed("ls -d /nix/store/*-microvm-qemu-shop-0").strip()
-declare("true")
+declare("true", NO_POINTS)
 sql(delta, "shop-0", "CREATE TABLE orders (item)")
 for mib in SIZES_MIB:
     # The data lie beyond the guest's file system, which an emulated guest would take minutes to fill.
@@ -50,8 +53,10 @@ for mib in SIZES_MIB:
 
     times, reads = {side: [] for side in SIDES}, []
     for _ in range(ROUNDS):
-        for side, change in SIDES.items():
-            times[side].append([downtime_ms(change)])
+        for side, (change, fields) in SIDES.items():
+            times[side].append([downtime_ms(change, fields)])
         reads.append(percent_read())
-    report.ratio(f"downtime of an update, {mib} MiB", times, gate=None, goal=1)
+    for side in ("with a snapshot", "with a point"):
+        sides = {name: times[name] for name in (side, "without")}
+        report.ratio(f"downtime of an update, {mib} MiB", sides, gate=None, goal=1)
     report.at_most(f"data read during the downtime, {mib} MiB, %", reads, gate=25, goal=1, part=1)

@@ -1,5 +1,5 @@
 """Demo: three hosts, a VM with two replicas, a database on a replicated volume, a live migration, a power failure, an
-update that fails its rehearsal, and an update under load.
+update that fails its rehearsal, an update under load, and a return to the time before a harmful update.
 
     demo.py [--keep]                  run the demo; --keep leaves the hosts running in the background
     demo.py --shell HOST [COMMAND…]   open a root shell on a running host
@@ -107,6 +107,7 @@ def show(rig: Rig) -> None:
     assert rows == ORDERS, "a failover must not lose committed rows"
     rehearse(kept, wanted)
     update(rig, [machine for machine in rig.machines if machine is not lost], wanted)
+    return_to_before(kept, wanted)
 
 
 def migrate(rig: Rig, wanted: dict[str, Any]) -> None:
@@ -160,6 +161,27 @@ def rehearse(host: Machine, wanted: dict[str, Any]) -> None:
         print(f"\n{host.name}# blixard plan --rehearse next.json\n{output.rstrip()}\n", flush=True)
         assert status == expected_status, "only the release that fails on the data must fail its rehearsal"
     assert prelude.sql(host, DATABASE, "SELECT name FROM sqlite_master") == "orders", "a rehearsal must change nothing"
+
+
+def return_to_before(host: Machine, wanted: dict[str, Any]) -> None:
+    """Loses the database's rows in an update that another does not repair, and gets them back with their system."""
+    good = wanted["vms"]["shop"]["runners"][0]
+    for revision, migration in [("bad0001", "DELETE FROM orders"), ("f1c0002", "VACUUM")]:
+        say(f"deploying revision {revision} of shop, which runs `{migration}`, without a rehearsal")
+        runner = prelude.add_migrating_runner(host, good, migration)
+        wanted["vms"]["shop"]["runners"] = [runner]
+        prelude.apply(host, wanted, revision)
+        prelude.wait_for_runner(host, DATABASE, runner)
+    assert prelude.sql(host, DATABASE, "SELECT count(*) FROM orders") == "0", "the update must destroy the rows"
+
+    print(f"\n{host.name}# blixard vm history shop\n{host.succeed('blixard vm history shop').rstrip()}\n", flush=True)
+    point = json.loads(host.succeed("blixard volume snapshots shop --json"))["snapshots"][0]["name"]
+    command = f"blixard vm rollback shop --to {point} --volumes --yes"
+    print(f"{host.name}# {command}\n{host.succeed(f'{command} 2>&1', timeout=prelude.MAX_WAIT).rstrip()}\n", flush=True)
+    prelude.wait_for_runner(host, DATABASE, good)
+    rows = prelude.sql(host, DATABASE, "SELECT item FROM orders").split()
+    say(f"{DATABASE} runs its earlier system again; SELECT item FROM orders: {', '.join(rows)}")
+    assert rows == ORDERS, "the rollback must bring the rows back"
 
 
 def update(rig: Rig, hosts: list[Machine], wanted: dict[str, Any]) -> None:

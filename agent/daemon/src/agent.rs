@@ -303,7 +303,7 @@ pub async fn systemd(config: Config) -> Result<Systemd<NixCommand>, UnitsError> 
     if let Err(error) = nix::remove_partial_copies(&incoming) {
         tracing::warn!(%error, path = %incoming.display(), "cannot remove a partial copy");
     }
-    let copies = list.map(|list| PeerFetcher::new(list, incoming));
+    let copies = Some(PeerFetcher::new(list, config.node.data_dir.join("runner-hashes"), incoming));
     Systemd::connect(settings, NixCommand::new(nix::ROOTS, RUNNER_DOWNLOAD_TIMEOUT, copies)).await
 }
 

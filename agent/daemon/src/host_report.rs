@@ -27,6 +27,7 @@ mod certificates;
 mod clock;
 pub mod in_memory;
 mod latency;
+mod restore_points;
 mod space;
 pub mod volumes;
 mod watchdog;
@@ -70,11 +71,13 @@ pub fn observe<U: HostUnits>(
     let (of_volumes, volumes) = watch::channel(unread);
     let of_space = watch::Sender::default();
     let of_watchdog = watch::Sender::default();
-    problems.extend([of_space.subscribe(), of_watchdog.subscribe()]);
+    let of_points = watch::Sender::default();
+    problems.extend([of_space.subscribe(), of_watchdog.subscribe(), of_points.subscribe()]);
 
     let supervisor = Supervisor::new(Arc::clone(units), config);
     tasks.spawn(volumes::run(handle.clone(), config.clone(), api.clone(), supervisor, of_volumes));
     tasks.spawn(space::monitor(handle.clone(), Arc::clone(units), config.clone(), of_space));
+    tasks.spawn(restore_points::monitor(handle.clone(), Arc::clone(units), config.clone(), of_points));
     tasks.spawn(watchdog::monitor(handle.clone(), config.clone(), of_watchdog));
 
     Reporter {

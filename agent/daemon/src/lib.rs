@@ -8,6 +8,7 @@ pub mod config;
 mod disk_task;
 pub mod doctor;
 pub mod enrollment;
+pub mod history;
 mod host_report;
 pub mod http_listener;
 mod manifest_upload;

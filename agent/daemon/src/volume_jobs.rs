@@ -44,6 +44,7 @@ const MAX_FINISHED: usize = 2000;
 const MIN_RETENTION: Duration = Duration::from_hours(24);
 /// How long a test copy outlives its command. A rehearsal or boot test so survives a restart of the agent.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(20);
+const FLOOR_STEP_BYTES: u64 = 4 << 20;
 
 /// Why a job must stop.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -111,6 +112,9 @@ pub struct JobRecord {
     /// Whether the record is that of a failed backup, which was put back after a reboot.
     #[prost(bool, tag = "10")]
     pub is_restored: bool,
+    /// For a rollback with its release, the VM's declaration as JSON.
+    #[prost(string, tag = "11")]
+    pub release: String,
 }
 
 impl JobRecord {
@@ -273,11 +277,32 @@ impl JobDir {
         // Listings count separately, because an open window of the web UI would otherwise displace all other jobs.
         let (listings, others): (Vec<_>, Vec<_>) = finished.partition(|job| job.record.job.is_listing());
         let ranked = listings.into_iter().enumerate().chain(others.into_iter().enumerate());
-        ranked.filter(is_expired).try_for_each(|(_, job)| {
-            ["cancel", "renewed", "lock", "job"]
-                .iter()
-                .try_for_each(|extension| run_dir::remove(&self.path(&job.id, extension)))
-        })
+        ranked.filter(is_expired).try_for_each(|(_, job)| self.remove(&job.id))
+    }
+
+    /// Deletes the files of a finished job.
+    ///
+    /// # Errors
+    /// A file cannot be deleted.
+    pub fn remove(&self, id: &JobId) -> Result<(), FileError> {
+        ["cancel", "renewed", "lock", "job"].iter().try_for_each(|extension| run_dir::remove(&self.path(id, extension)))
+    }
+
+    /// Returns the space that restore points must leave free, as the agent has last computed it.
+    pub fn floor(&self) -> Option<u64> {
+        run_dir::read(&self.0.restore_point_floor()).ok().flatten()
+    }
+
+    /// # Errors
+    /// The file cannot be written.
+    pub fn set_floor(&self, bytes: u64) -> Result<(), FileError> {
+        // Each write wakes the requests that wait for a job, so only a change of some size is recorded.
+        let bytes = bytes.next_multiple_of(FLOOR_STEP_BYTES);
+        if self.floor() == Some(bytes) {
+            return Ok(());
+        }
+        self.create().map_err(|source| FileError::Write { path: self.0.volume_jobs(), source })?;
+        run_dir::write(&self.0.restore_point_floor(), &bytes)
     }
 }
 

@@ -30,6 +30,7 @@ mod events;
 mod hosts;
 mod json_lines;
 mod novnc;
+mod rollback;
 mod status_stream;
 mod usage;
 mod volumes;

@@ -117,6 +117,13 @@ const ACTIONS = {
     effect: "The instance will get the volumes of this restore point. If it is running, it will restart.",
     plan: "required",
   },
+  "return-to": {
+    title: "Roll back",
+    call: "RollBackToRelease",
+    changesVolumes: true,
+    effect: "The VM will get the release and the volumes of this snapshot. Each running instance will restart.",
+    plan: "required",
+  },
   "delete-snapshot": {
     title: "Delete",
     call: "StartVolumeJob",

@@ -102,6 +102,7 @@ type Explained = {
   exposures: string[];
   readiness: string;
   releases: VmReleases | null;
+  restore_points: string;
 };
 
 type Firewall = {
@@ -212,10 +213,20 @@ type JobListing = {
   missing: string[];
 };
 
+type KnownRelease = {
+  origin: Release | null;
+  spec: string;
+};
+
 type LastMigration = {
   error: string;
   pause_ms: number | null;
   total_ms: number;
+};
+
+type ListedRelease = {
+  origin: Release | null;
+  changes: string[];
 };
 
 type LogLine = {
@@ -344,11 +355,15 @@ type RestorePoint = {
   unverified: boolean;
   unreachable: boolean;
   boot_test: BootTest | null;
+  trigger: string;
+  is_restore_point: boolean;
+  release: KnownRelease | null;
 };
 
 type RestorePointListing = {
   target: string;
   points: RestorePoint[];
+  releases: ListedRelease[];
   warnings: string[];
   error: string;
 };
@@ -504,4 +519,7 @@ type VolumeJobSpec = {
   local_only: boolean;
   replace: boolean | null;
   follows_move: boolean;
+  scheduled: boolean;
+  until: number;
+  with_release: boolean;
 };

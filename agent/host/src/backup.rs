@@ -11,6 +11,7 @@ pub(crate) mod left_out;
 pub(crate) mod lineage;
 pub mod operation;
 pub mod restore;
+pub mod restore_points;
 pub(crate) mod retention;
 pub mod snapshot_index;
 pub mod snapshots;

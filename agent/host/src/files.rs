@@ -9,6 +9,7 @@ pub mod pinned;
 pub mod probe;
 pub mod resolve;
 pub mod space;
+pub(crate) mod tally;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;

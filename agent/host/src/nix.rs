@@ -1,5 +1,6 @@
 //! Access to this host's Nix store, through commands that every Nix installation has.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::future::Future;
 use std::io;
@@ -15,7 +16,9 @@ mod archives;
 mod cache;
 mod contents;
 mod copies;
+pub(crate) mod packages;
 mod program;
+mod remembered;
 mod roots;
 
 pub use archives::{Archives, PeerFuture};
@@ -62,6 +65,22 @@ pub trait NixStore: Send + Sync + 'static {
 
     /// Enables fetching paths from other hosts.
     fn set_peers(&self, _: Arc<dyn StorePeers>) {}
+
+    /// Stores the hashes of these runners, as far as they are present, so that they can be copied back later.
+    ///
+    /// # Errors
+    /// They cannot be written.
+    fn remember(&self, _: BTreeSet<StorePath>) -> impl Future<Output = io::Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Returns the closure of a runner, one path per line.
+    ///
+    /// # Errors
+    /// [`NixError::Absent`].
+    fn closure(&self, _: &StorePath) -> impl Future<Output = Result<String, NixError>> + Send {
+        async { Err(NixError::Absent) }
+    }
 
     /// Streams the archives of paths in a runner's closure, for another host.
     ///
@@ -124,7 +143,7 @@ impl NixCommand {
     /// Fetches a missing path from another host. Returns `None` if the path is present or peer fetching is disabled.
     async fn copy(&self, path: &StorePath) -> Option<Result<TempRoots, String>> {
         let copies = self.copies.as_ref()?;
-        if is_complete(Path::new(path.as_str())) {
+        if is_complete(Path::new(path.as_str())) || !copies.may_know(path) {
             return None;
         }
 
@@ -160,6 +179,18 @@ impl NixStore for NixCommand {
         if let Some(copies) = &self.copies {
             copies.set_peers(peers);
         }
+    }
+
+    async fn remember(&self, runners: BTreeSet<StorePath>) -> io::Result<()> {
+        let Some(copies) = &self.copies else { return Ok(()) };
+        copies.remembered.update(&self.program, runners).await
+    }
+
+    async fn closure(&self, runner: &StorePath) -> Result<String, NixError> {
+        if !Runner::of(runner).is_runnable() {
+            return Err(NixError::Absent);
+        }
+        self.program.requisites(runner.as_str()).await.map_err(|_| NixError::Absent)
     }
 
     fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Archives, NixError> {
@@ -370,7 +401,8 @@ mod tests {
                  *) [ -e {at}/taken ];; esac"
             ),
         );
-        let copies = PeerFetcher::new(dir.path().join("list"), dir.path().join("incoming"));
+        let copies =
+            PeerFetcher::new(Some(dir.path().join("list")), dir.path().join("hashes"), dir.path().join("incoming"));
         copies.set_peers(Arc::new(FakePeers(hosts.iter().map(|(host, sent)| (*host, sent.to_vec())).collect())));
         store.copies = Some(copies);
         let realised = store.realise(&runner()).await;

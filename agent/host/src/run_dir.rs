@@ -103,6 +103,14 @@ impl RunDir {
     pub fn volume_replacement(&self, instance: &InstanceId) -> PathBuf {
         self.volume_jobs().join(format!("{instance}.replace"))
     }
+    /// Holds why an instance lacks a restore point, until it gets the next.
+    pub fn missing_restore_point(&self, instance: &InstanceId) -> PathBuf {
+        self.volume_jobs().join(format!("{instance}.missing-point"))
+    }
+    /// Holds the number of bytes that restore points must leave free.
+    pub fn restore_point_floor(&self) -> PathBuf {
+        self.volume_jobs().join("floor")
+    }
     /// The fence's socket.
     pub fn fence(&self) -> PathBuf {
         self.0.join("fence.sock")

@@ -550,6 +550,21 @@ impl<N: NixStore> HostUnits for Systemd<N> {
         self.runners.keep(cluster).await
     }
 
+    async fn keep_snapshot_runners(&self, runners: &BTreeSet<StorePath>) -> Result<(), NixError> {
+        self.runners.keep_for_snapshots(runners).await
+    }
+
+    async fn remember_runners(&self, runners: BTreeSet<StorePath>) -> std::io::Result<()> {
+        self.runners.nix.remember(runners).await
+    }
+
+    async fn compare_runners(&self, before: &StorePath, after: &StorePath) -> Result<Vec<String>, NixError> {
+        let nix = &self.runners.nix;
+        let old_closure = nix.closure(before).await?;
+        let new_closure = nix.closure(after).await?;
+        Ok(crate::nix::packages::changes(&old_closure, &new_closure, |name| Runner::of(after).has_service(name)))
+    }
+
     fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Archives, NixError> {
         self.runners.nix.archives(runner, paths)
     }

@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Level, VmName};
+use crate::types::{Level, Timestamp, VmName};
 use crate::untrusted::escape;
 
 /// The feature level from which the cluster records authors, and the creators of users and tokens.
@@ -40,6 +40,15 @@ pub struct Author {
     pub revision: Option<Revision>,
     /// The only VMs that come from `revision`, after `deploy --vm`. Empty if the whole manifest does.
     pub vms: BTreeSet<VmName>,
+}
+
+/// How a declaration of a VM came into the cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Release {
+    pub at: Timestamp,
+    /// Empty if the person is not known.
+    pub person: String,
+    pub revision: Option<Revision>,
 }
 
 impl Revision {

@@ -466,6 +466,11 @@ pub enum Command {
         node: NodeId,
         report: DiskReport,
     },
+    /// Rolls a VM back to a release that the state need not know any more.
+    RollBackToRelease {
+        vm: VmName,
+        release: Box<VmSpec>,
+    },
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]
     UpgradeProbe {

@@ -883,6 +883,9 @@ pub struct Explained {
     /// The declared release of its VM, and this instance's if it runs another. Absent if there is no record.
     #[prost(message, optional, tag = "12")]
     pub releases: ::core::option::Option<VmReleases>,
+    /// Which restore points it gets, or why it gets none. Empty if it has no volumes.
+    #[prost(string, tag = "13")]
+    pub restore_points: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1290,6 +1293,15 @@ pub struct VolumeJobSpec {
     /// For backup: the volumes have just arrived, so first wait for the instance to start.
     #[prost(bool, tag = "13")]
     pub follows_move: bool,
+    /// For backup, forget and snapshot: a schedule runs the job. Scheduled and manual backups are counted apart.
+    #[prost(bool, tag = "14")]
+    pub scheduled: bool,
+    /// If nothing is called `name`, selects the latest backup or snapshot up to this Unix time in milliseconds.
+    #[prost(uint64, tag = "15")]
+    pub until: u64,
+    /// For rollback: the VM also returns to the release that the snapshot has recorded, together with its `peers`.
+    #[prost(bool, tag = "16")]
+    pub with_release: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1380,6 +1392,105 @@ pub struct VolumeBackup {
     /// Absent unless the last boot test of the instance in this target has used this backup.
     #[prost(message, optional, tag = "12")]
     pub boot_test: ::core::option::Option<BootTest>,
+    /// What has made it: manual, schedule or update. Empty if that is unknown.
+    #[prost(string, tag = "13")]
+    pub trigger: ::prost::alloc::string::String,
+    /// Whether this is a snapshot that its host removes by age, or for its space.
+    #[prost(bool, tag = "14")]
+    pub is_restore_point: bool,
+    /// The release that wrote the data. Absent if that is unknown.
+    #[prost(message, optional, tag = "15")]
+    pub release: ::core::option::Option<KnownRelease>,
+}
+/// A declaration that a VM has or had.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KnownRelease {
+    /// Absent if the cluster has no record of its deployment.
+    #[prost(message, optional, tag = "1")]
+    pub origin: ::core::option::Option<Release>,
+    /// The VM as JSON, in the format of a manifest. Empty if it is not known, as for a backup.
+    #[prost(string, tag = "2")]
+    pub spec: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListReleasesRequest {
+    #[prost(string, tag = "1")]
+    pub vm: ::prost::alloc::string::String,
+    /// An instance of the VM and a runner that it has used, for `of_runner`.
+    #[prost(uint32, tag = "2")]
+    pub replica: u32,
+    #[prost(string, tag = "3")]
+    pub runner: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListReleasesReply {
+    /// Oldest first. The last is the declared one.
+    #[prost(message, repeated, tag = "1")]
+    pub releases: ::prost::alloc::vec::Vec<KnownRelease>,
+    #[prost(message, optional, tag = "2")]
+    pub of_runner: ::core::option::Option<KnownRelease>,
+    /// The release that a rollback without a target returns to. Absent if there is none.
+    #[prost(message, optional, tag = "3")]
+    pub previous: ::core::option::Option<KnownRelease>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RollBackToReleaseRequest {
+    #[prost(string, tag = "1")]
+    pub vm: ::prost::alloc::string::String,
+    /// As in `KnownRelease`.
+    #[prost(string, tag = "2")]
+    pub spec: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RollBackToReleaseReply {
+    /// The log index of the change.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrepareRunnerRequest {
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub runner: ::prost::alloc::string::String,
+    /// As in a manifest, such as file:/run/secrets/db.
+    #[prost(string, repeated, tag = "3")]
+    pub needs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrepareRunnerReply {
+    /// Why the host cannot run the guest. Empty if it can.
+    #[prost(string, tag = "1")]
+    pub obstacle: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompareRunnersRequest {
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub before: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub after: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompareRunnersReply {
+    /// Such as "postgresql 17.6 → 17.7", with the guest's services first.
+    #[prost(string, repeated, tag = "1")]
+    pub changes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncGuestRequest {
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub instance: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SyncGuestReply {
+    /// Why a guest that runs commands of its host has not completed this one. Empty otherwise.
+    #[prost(string, tag = "1")]
+    pub failure: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2224,6 +2335,9 @@ pub struct InstanceRunner {
     /// Whether only a running guest has the runner, and would start or migrate with an equivalent one.
     #[prost(bool, tag = "6")]
     pub has_next_runner: bool,
+    /// Whether the instance has volumes, and so may have snapshots.
+    #[prost(bool, tag = "7")]
+    pub has_volumes: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GuestRunners {
@@ -5004,6 +5118,128 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "DeleteSavedFiles"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the releases of a VM that the cluster still knows.
+        pub async fn list_releases(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListReleasesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListReleasesReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ListReleases",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ListReleases"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Rolls a VM back to any release. `PrepareRunner` checks beforehand that its hosts can run that.
+        pub async fn roll_back_to_release(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RollBackToReleaseRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RollBackToReleaseReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/RollBackToRelease",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "RollBackToRelease"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Fetches a runner on one host, and checks the files that its guest needs. The one reply comes when that is done.
+        pub async fn prepare_runner(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PrepareRunnerRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::PrepareRunnerReply>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/PrepareRunner",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "PrepareRunner"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Returns the packages that differ between two runners on one host. Routed to that host.
+        pub async fn compare_runners(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CompareRunnersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CompareRunnersReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/CompareRunners",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "CompareRunners"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Makes a guest write its cached files to its volumes. Only for hosts.
+        pub async fn sync_guest(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SyncGuestRequest>,
+        ) -> std::result::Result<tonic::Response<super::SyncGuestReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/SyncGuest",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "SyncGuest"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -5567,6 +5803,49 @@ pub mod api_server {
             tonic::Response<super::DeleteSavedFilesReply>,
             tonic::Status,
         >;
+        /// Returns the releases of a VM that the cluster still knows.
+        async fn list_releases(
+            &self,
+            request: tonic::Request<super::ListReleasesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListReleasesReply>,
+            tonic::Status,
+        >;
+        /// Rolls a VM back to any release. `PrepareRunner` checks beforehand that its hosts can run that.
+        async fn roll_back_to_release(
+            &self,
+            request: tonic::Request<super::RollBackToReleaseRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RollBackToReleaseReply>,
+            tonic::Status,
+        >;
+        /// Server streaming response type for the PrepareRunner method.
+        type PrepareRunnerStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::PrepareRunnerReply, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Fetches a runner on one host, and checks the files that its guest needs. The one reply comes when that is done.
+        async fn prepare_runner(
+            &self,
+            request: tonic::Request<super::PrepareRunnerRequest>,
+        ) -> std::result::Result<
+            tonic::Response<Self::PrepareRunnerStream>,
+            tonic::Status,
+        >;
+        /// Returns the packages that differ between two runners on one host. Routed to that host.
+        async fn compare_runners(
+            &self,
+            request: tonic::Request<super::CompareRunnersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CompareRunnersReply>,
+            tonic::Status,
+        >;
+        /// Makes a guest write its cached files to its volumes. Only for hosts.
+        async fn sync_guest(
+            &self,
+            request: tonic::Request<super::SyncGuestRequest>,
+        ) -> std::result::Result<tonic::Response<super::SyncGuestReply>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct ApiServer<T> {
@@ -8969,6 +9248,228 @@ pub mod api_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteSavedFilesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ListReleases" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListReleasesSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::ListReleasesRequest>
+                    for ListReleasesSvc<T> {
+                        type Response = super::ListReleasesReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListReleasesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::list_releases(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListReleasesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/RollBackToRelease" => {
+                    #[allow(non_camel_case_types)]
+                    struct RollBackToReleaseSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::UnaryService<super::RollBackToReleaseRequest>
+                    for RollBackToReleaseSvc<T> {
+                        type Response = super::RollBackToReleaseReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RollBackToReleaseRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::roll_back_to_release(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RollBackToReleaseSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/PrepareRunner" => {
+                    #[allow(non_camel_case_types)]
+                    struct PrepareRunnerSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::ServerStreamingService<super::PrepareRunnerRequest>
+                    for PrepareRunnerSvc<T> {
+                        type Response = super::PrepareRunnerReply;
+                        type ResponseStream = T::PrepareRunnerStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PrepareRunnerRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::prepare_runner(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PrepareRunnerSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/CompareRunners" => {
+                    #[allow(non_camel_case_types)]
+                    struct CompareRunnersSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::UnaryService<super::CompareRunnersRequest>
+                    for CompareRunnersSvc<T> {
+                        type Response = super::CompareRunnersReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CompareRunnersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::compare_runners(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CompareRunnersSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/SyncGuest" => {
+                    #[allow(non_camel_case_types)]
+                    struct SyncGuestSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::SyncGuestRequest>
+                    for SyncGuestSvc<T> {
+                        type Response = super::SyncGuestReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SyncGuestRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::sync_guest(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SyncGuestSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

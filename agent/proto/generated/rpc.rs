@@ -79,6 +79,11 @@ pub enum Rpc {
     ReadLogProgress,
     ListAwaitedRoutes,
     DeleteSavedFiles,
+    ListReleases,
+    RollBackToRelease,
+    PrepareRunner,
+    CompareRunners,
+    SyncGuest,
 }
 
 impl Rpc {
@@ -160,6 +165,11 @@ impl Rpc {
         Self::ReadLogProgress,
         Self::ListAwaitedRoutes,
         Self::DeleteSavedFiles,
+        Self::ListReleases,
+        Self::RollBackToRelease,
+        Self::PrepareRunner,
+        Self::CompareRunners,
+        Self::SyncGuest,
     ];
 
     /// Returns the RPC's name in `api.proto`.
@@ -241,6 +251,11 @@ impl Rpc {
             Self::ReadLogProgress => "ReadLogProgress",
             Self::ListAwaitedRoutes => "ListAwaitedRoutes",
             Self::DeleteSavedFiles => "DeleteSavedFiles",
+            Self::ListReleases => "ListReleases",
+            Self::RollBackToRelease => "RollBackToRelease",
+            Self::PrepareRunner => "PrepareRunner",
+            Self::CompareRunners => "CompareRunners",
+            Self::SyncGuest => "SyncGuest",
         }
     }
 

@@ -186,6 +186,11 @@ impl Rpc {
             Self::ReadLogProgress => (Some(Viewer), Denied, Leader, Safe, NotAudited),
             Self::ListAwaitedRoutes => (None, Denied, Server, Safe, NotAudited),
             Self::DeleteSavedFiles => (Some(Admin), Denied, Server, Unsafe, ByCommand),
+            Self::ListReleases => (Some(Operator), Vm, Server, Safe, NotAudited),
+            Self::RollBackToRelease => (Some(Admin), Denied, AnyHost, Unsafe, ByCommand),
+            Self::PrepareRunner => (Some(Admin), Denied, NamedHost, Safe, NotAudited),
+            Self::CompareRunners => (Some(Operator), Denied, NamedHost, Safe, NotAudited),
+            Self::SyncGuest => (None, Denied, NamedHost, Safe, NotAudited),
             Self::ExchangeNotifications => (None, Denied, Server, Safe, NotAudited),
         };
         RpcPolicy { role, scope, routing, retry, audit }

@@ -65,7 +65,7 @@ mod standby;
 mod volume_job;
 pub use instance_state::InstanceState;
 pub use standby::{StandbyPurpose, SyncState, copy_date};
-pub use volume_job::{JobState, Readiness, VolumeOperation};
+pub use volume_job::{BackupTrigger, JobState, Readiness, VolumeOperation};
 
 states! {
     /// The step that a live migration is at.

@@ -9,7 +9,7 @@ use std::path::Path;
 use syn::{Attribute, Field, GenericArgument, Item, ItemStruct, PathArguments, Type};
 
 /// The messages that the web UI receives as JSON.
-const SHOWN: [&str; 43] = [
+const SHOWN: [&str; 44] = [
     "AddressOutage",
     "Amount",
     "Attachment",
@@ -22,6 +22,7 @@ const SHOWN: [&str; 43] = [
     "FirewallRule",
     "Ineligibility",
     "Instance",
+    "KnownRelease",
     "LastMigration",
     "OutdatedHypervisor",
     "LogLine",

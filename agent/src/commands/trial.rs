@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use blixard_daemon::history::choice::When;
 use blixard_daemon::volume_jobs::JobId;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_model::types::{NodeName, StorePath};
@@ -21,12 +22,13 @@ use clap::builder::PossibleValuesParser;
 use job::{PlannedJob, TrialJob};
 
 use super::console::console_of_copy;
-use super::cp::download::{Download, NO_TAR};
+use super::cp::Transfer;
 use super::ssh::session::{CopyLogin, SshSession};
 use super::volume::meter::{Meter, REFRESH_INTERVAL, interrupted};
 use super::volume::request::{Access, Place, VolumeJobRequest, Wait, failure, only};
 use crate::client::lookup::only_instance;
 use crate::client::{Client, connect};
+use crate::commands::when;
 use crate::error::code::ErrorCode;
 use crate::error::{CliError, CliResult};
 use crate::options::{OutputFormat, Socket, WriteOptions};
@@ -54,9 +56,9 @@ pub struct SourceArgs {
     /// Use a snapshot, by default the latest
     #[arg(long, group = "stored")]
     snapshot: bool,
-    /// Name of the backup or snapshot
-    #[arg(long, value_name = "NAME", requires = "stored")]
-    at: Option<String>,
+    /// Name of the backup or snapshot, or a time such as 13:00 for the latest one until then
+    #[arg(long, value_name = "WHEN", requires = "stored", value_parser = when::parse)]
+    at: Option<When>,
     /// Configured target of the backup [default: the directory if the host has one, else restic]
     #[arg(long, value_name = "KIND", requires = "stored", conflicts_with = "snapshot", value_parser = PossibleValuesParser::new(TargetKind::ALL.map(TargetKind::as_str)))]
     target: Option<String>,
@@ -104,7 +106,7 @@ impl SourceArgs {
             let operation = if self.backup { VolumeOperation::TryBackup } else { VolumeOperation::TrySnapshot };
             let place = Place::Units(self.on.clone(), self.target.clone().unwrap_or_default());
             request = only(place.requests_for_backups(operation, instance, Access::Copy, &options).await?, instance)?;
-            request.spec.name = self.at.clone().unwrap_or_default();
+            when::select(&mut request.spec, self.at.as_ref());
 
             if self.on.is_none()
                 && let Some(spare_host) = spare_host
@@ -139,10 +141,9 @@ enum Work<'a> {
     Console,
     /// A login shell, or the console if the host cannot log in.
     Shell(&'a SshSession<'a>, &'a [String]),
-    /// ssh or scp, with its arguments.
-    Program(&'a SshSession<'a>, &'static str, &'a [String]),
-    /// A recursive copy, with the arguments of scp for a guest that has no tar.
-    Download(&'a SshSession<'a>, &'a Download, &'a [String]),
+    /// A command, with the arguments of ssh.
+    Command(&'a SshSession<'a>, &'a [String]),
+    Copy(&'a SshSession<'a>, &'a Transfer<'a>),
 }
 
 impl Work<'_> {
@@ -150,21 +151,10 @@ impl Work<'_> {
         let copy = Some(login);
         match self {
             Self::Console => console_of_copy(&mut client, &login.job).await,
-            Self::Shell(session, arguments) => SshSession { copy, ..*session }.run(client, "ssh", arguments).await,
-            Self::Program(session, program, arguments) => {
-                SshSession { copy, ..*session }.run(client, program, arguments).await
+            Self::Shell(session, arguments) | Self::Command(session, arguments) => {
+                SshSession { copy, ..*session }.run(client, "ssh", arguments).await
             }
-            Self::Download(session, download, arguments) => {
-                let session = SshSession { copy, ..*session };
-                let status = download.run(&session, client.clone()).await?;
-                if status != ExitCode::from(NO_TAR) {
-                    return Ok(status);
-                }
-                print_lines([
-                    "warning: the guest has no tar, so the files lose their owners, times and links".to_owned()
-                ]);
-                session.run(client, "scp", arguments).await
-            }
+            Self::Copy(session, transfer) => Box::pin(transfer.run(&SshSession { copy, ..*session }, client)).await,
         }
     }
 }
@@ -182,24 +172,15 @@ pub async fn try_copy(args: &TryArgs) -> CliResult {
     let work = match (args.console, args.command.is_empty()) {
         (true, _) => Work::Console,
         (false, true) => Work::Shell(&session, &arguments),
-        (false, false) => Work::Program(&session, "ssh", &arguments),
+        (false, false) => Work::Command(&session, &arguments),
     };
     run(socket, request, trial, work).await
 }
 
-/// Copies files out of a copy of the session's instance: with scp and its `arguments`, unless there is a `download`.
-pub async fn copy_files(
-    source: &SourceArgs,
-    session: &SshSession<'_>,
-    arguments: &[String],
-    download: Option<&Download>,
-) -> CliResult {
+/// Copies files out of a copy of the session's instance.
+pub async fn copy_files(source: &SourceArgs, session: &SshSession<'_>, transfer: &Transfer<'_>) -> CliResult {
     let (request, trial) = source.plan(session.instance, session.socket).await?;
-    let work = match download {
-        Some(download) => Work::Download(session, download, arguments),
-        None => Work::Program(session, "scp", arguments),
-    };
-    run(session.socket, request, trial, work).await
+    run(session.socket, request, trial, Work::Copy(session, transfer)).await
 }
 
 async fn run(socket: &Path, request: VolumeJobRequest, trial: proto::TrialSpec, work: Work<'_>) -> CliResult {

@@ -5,10 +5,12 @@ mod budget;
 mod check_options;
 mod create;
 mod firewall;
+mod history;
 pub(super) mod move_instance;
 mod move_target;
 mod outdated;
 mod restart;
+mod rollback;
 mod start_stop;
 
 use std::collections::BTreeMap;
@@ -33,7 +35,7 @@ use crate::client::lookup::{find, get_status, named, status_at, volumes_at};
 use crate::client::{Client, connect};
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
-use crate::options::{ReadOptions, WaitByDefault, WriteOptions};
+use crate::options::{ReadOptions, WriteOptions};
 use crate::output::stdout::print;
 use crate::output::text::current_style;
 use crate::output::usage::{InstanceDetails, InstanceUsage};
@@ -212,35 +214,26 @@ Examples:
         #[command(flatten)]
         options: WriteOptions,
     },
-    /// Roll back a VM to its previous configuration
+    /// Show the releases, snapshots and backups of a VM on one timeline
+    ///
+    /// The latest comes first, and times are local. RELEASE is what `blixard vm rollback --to` that row would run.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm history db")]
+    History(history::HistoryArgs),
+    /// Roll back a VM to its previous configuration, or to any earlier time
     ///
     /// The instances are rolled back one at a time, in the same way as they are updated. Volumes keep their current
     /// data, unless --volumes is given. The rollback stays in effect until the VM's runners, resources or checks
     /// change, or you run `blixard vm update`. If the previous configuration has no root volume, the guest runs without
     /// that data, which is kept for the next update. If an update is held because the data has moved on from the
-    /// declared configuration, this command starts that configuration.
+    /// declared configuration, this command starts that configuration. With --to or --volumes, the command requires an
+    /// admin, prints its plan first, and asks on a terminal if data is at stake.
     #[command(after_long_help = "\
 Examples:
-  blixard vm rollback web")]
-    #[command(mut_arg("wait", |flag| flag.requires("volumes").help("Wait until the volumes are rolled back (default with --volumes)")))]
-    Rollback {
-        /// Name of the VM
-        name: VmName,
-        /// Also return the volumes to their snapshot from before the update (see snapshotBeforeUpdate); the VM loses
-        /// all later writes
-        #[arg(long)]
-        volumes: bool,
-        /// Do not ask for confirmation on a terminal
-        #[arg(long, short, requires = "volumes")]
-        yes: bool,
-        /// Print the plan and change nothing
-        #[arg(long, requires = "volumes")]
-        dry_run: bool,
-        #[command(flatten)]
-        wait: WaitByDefault,
-        #[command(flatten)]
-        options: WriteOptions,
-    },
+  blixard vm rollback web
+  blixard vm rollback db --to 13:00 --volumes")]
+    Rollback(rollback::VmRollbackArgs),
     /// Move an instance to another host, live if possible
     ///
     /// A guest that can migrate live keeps running; `blixard explain` says whether it can. Any other is shut down once
@@ -297,10 +290,8 @@ pub async fn run(command: VmCommand) -> CliResult {
         VmCommand::Pause { names, options } => set_paused(&options, &names, Execution::Paused).await,
         VmCommand::Resume { names, options } => set_paused(&options, &names, Execution::Resumed).await,
         VmCommand::Update { name, options } => steer_rollout(&options, &name, Direction::Update).await,
-        VmCommand::Rollback { name, volumes: true, yes, dry_run, wait, options } => {
-            volume::snapshot::undo_update(&name, wait, ConfirmOptions { yes, dry_run }, &options).await
-        }
-        VmCommand::Rollback { name, options, .. } => steer_rollout(&options, &name, Direction::RollBack).await,
+        VmCommand::History(args) => history::run(&args).await,
+        VmCommand::Rollback(args) => rollback::run(&args).await,
         VmCommand::Move(args) => move_all(&args).await,
         VmCommand::Rm { names, confirm, options } => remove(&options, confirm, &names).await,
     }

@@ -471,6 +471,7 @@ struct Explained {
     readiness: Option<String>,
     /// Whether an update can be rehearsed, and why not; null except for a VM's first instance.
     rehearsal: Option<String>,
+    restore_points: Option<String>,
     /// What the confinement of its running hypervisor leaves open, and why.
     exposures: Vec<String>,
     /// For each host, why the instance cannot run there; null if it can.
@@ -489,6 +490,7 @@ pub fn explained(reply: proto::ExplainReply) -> String {
         live_migration: some(explained.migration),
         readiness: some(explained.readiness),
         rehearsal: some(explained.rehearsal),
+        restore_points: some(explained.restore_points),
         exposures: explained.exposures,
         rules: some(explained.rules),
         ineligible: explained.ineligible,

@@ -214,6 +214,8 @@ pub fn backup_json(backup: &proto::VolumeBackup) -> Value {
         "damage": some(&backup.damage),
         "unverified": backup.unverified,
         "unreachable": backup.unreachable,
+        "trigger": some(&backup.trigger),
+        "restorePoint": backup.is_restore_point,
         "otherCluster": some(&backup.other_cluster),
         "bootTest": backup.boot_test.as_ref().map(|test| json!({ "at": test.at, "failure": some(&test.failure) })),
     })

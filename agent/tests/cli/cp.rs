@@ -17,6 +17,9 @@ async fn scp_gets_the_tunnel_and_paths_that_it_cannot_misread() {
     assert!(copy(&["a", "web:"]).2.contains("check that scp is in PATH"));
     let scp = write(programs.path(), "scp", "#!/bin/sh\nprintf '%s|' \"$@\"\nexit 7\n");
     std::fs::set_permissions(scp, std::fs::Permissions::from_mode(0o755)).unwrap();
+    // A recursive copy uses scp if the guest has no tar.
+    let ssh = write(programs.path(), "ssh", "#!/bin/sh\nexit 127\n");
+    std::fs::set_permissions(ssh, std::fs::Permissions::from_mode(0o755)).unwrap();
     for (arguments, expected) in [
         (&["web:/etc/a b", "/tmp/c"][..], "|-s|--|root@web-0:/etc/a b|/tmp/c|"),
         (&["-r", "notes:old", "ann@web-0:x:y"], "|-s|-r|--|./notes:old|ann@web-0:x:y|"),

@@ -4,18 +4,20 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use blixard_daemon::history::spec_of;
 use blixard_daemon::volume_jobs::JobId;
 use blixard_host::backup::error::OperationError;
 use blixard_host::import::ImportError;
 use blixard_host::volumes::progress::VolumeProgress;
-use blixard_model::types::{ClusterId, InstanceId, Level, NodeName};
+use blixard_model::manifest::RestorePointPolicy;
+use blixard_model::types::{ClusterId, InstanceId, Level, NodeName, StorePath};
 use blixard_proto::api::{self as proto, Freshness};
 use blixard_proto::client::{ApiConnection, Client, Interceptor, connect_local, new_client};
 use blixard_proto::long_poll::PollPacer;
 use blixard_proto::problem::Subject;
 use blixard_proto::state::VolumeState;
 use tokio::runtime::Handle;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 use crate::error::{CallError, JobError};
 use crate::job::POLL_INTERVAL;
@@ -25,6 +27,10 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a listing of snapshots waits for a host.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a backup or snapshot waits for what it can do without: its release, or its guest's sync.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How a job reaches the local agent.
 #[derive(Clone)]
@@ -163,6 +169,53 @@ impl BlockingClient {
         }
     }
 
+    /// Rolls the instance's VM back to a release, which is given as JSON.
+    pub fn roll_back_to(&self, id: &InstanceId, spec: String) -> Result<(), CallError> {
+        let request = proto::RollBackToReleaseRequest { vm: id.vm.to_string(), spec };
+        self.call_until_answered(&async |api| api.roll_back_to_release(request.clone()).await).map(drop)
+    }
+
+    /// Returns the releases of the instance's VM, with the one that has `runner`. This needs no quorum.
+    pub fn releases(&self, id: &InstanceId, runner: Option<&StorePath>) -> Result<proto::ListReleasesReply, CallError> {
+        let runner = runner.map_or_default(ToString::to_string);
+        let request = proto::ListReleasesRequest { vm: id.vm.to_string(), replica: id.replica.into(), runner };
+        self.call(async |api| within(RELEASE_TIMEOUT, api.list_releases(request)).await)
+    }
+
+    /// Returns which restore points the instance gets, or `None` if it gets none.
+    pub fn restore_point_policy(&self, id: &InstanceId) -> Result<Option<RestorePointPolicy>, CallError> {
+        let declared = match self.releases(id, None) {
+            // The VM was removed, or the cluster is below the feature level of restore points.
+            Err(CallError::Rpc(status))
+                if matches!(status.code(), Code::NotFound | Code::FailedPrecondition | Code::Unimplemented) =>
+            {
+                None
+            }
+            listed => listed?.releases.last().and_then(spec_of),
+        };
+        Ok(declared.map(|spec| spec.restore_point_policy()).filter(|policy| policy.kept().is_some()))
+    }
+
+    /// Returns whether a declared instance has its volumes on `host`. This needs no quorum.
+    pub fn uses_volumes_on(&self, id: &InstanceId, host: &NodeName) -> Result<bool, CallError> {
+        let request = proto::ListVolumesRequest { freshness: Freshness::Stale.into() };
+        let all = self.call_until_answered(&async |api| api.list_volumes(request).await)?.volumes;
+        let name = id.to_string();
+        let is_used = |found: &&proto::Volumes| found.state() == Some(VolumeState::Used);
+        Ok(all.iter().filter(is_used).any(|found| found.instance == name && found.node == host.as_str()))
+    }
+
+    /// Makes the guest on `host` write its cached files. Returns why it has not, if it should have.
+    pub fn sync_guest(&self, id: &InstanceId, host: &NodeName) -> Option<String> {
+        let request = proto::SyncGuestRequest { host: host.to_string(), instance: id.to_string() };
+        match self.call(async |api| within(SYNC_TIMEOUT, api.sync_guest(request)).await) {
+            Ok(reply) => Some(reply.failure).filter(|failure| !failure.is_empty()),
+            // An agent of release 0.5.0 cannot do that.
+            Err(CallError::Rpc(status)) if status.code() == Code::Unimplemented => None,
+            Err(error) => Some(blixard_sys::ErrorText::of(&error).message),
+        }
+    }
+
     /// Asks these hosts at once for their snapshots of an instance.
     pub fn host_snapshots(
         &self,
@@ -212,6 +265,10 @@ impl BlockingClient {
         }
         Ok(job)
     }
+}
+
+async fn within<T>(timeout: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    tokio::time::timeout(timeout, call).await.map_err(|_| Status::deadline_exceeded("the agent does not respond"))?
 }
 
 async fn volumes_of(client: &mut Client, id: &InstanceId) -> Result<Vec<proto::Volumes>, Status> {

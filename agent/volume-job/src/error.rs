@@ -141,10 +141,30 @@ pub enum JobError {
     #[error("{host} is a witness: it offers no CPUs, so no VM can run there\nhint: restore on a host that runs VMs")]
     Witness { host: String },
     #[error(
-        "{0} has no snapshot from before the update\nhint: set snapshotBeforeUpdate for future updates, or roll back \
-         without --volumes"
+        "{0} has no snapshot from before the update\nhint: choose an earlier one with --to, which `blixard vm history` \
+         lists, or roll back without --volumes; snapshotBeforeUpdate makes future updates wait for a snapshot"
     )]
     NoSnapshot(InstanceId),
+    #[error(
+        "{0} has only automatic restore points\nhint: select one by its name or time with --at; `blixard vm history` \
+         lists them"
+    )]
+    OnlyRestorePoints(InstanceId),
+    #[error("{location} has none from {} or earlier\nhint: `blixard vm history` lists them", blixard_proto::state::copy_date(*until))]
+    NoneUntil { location: String, until: u64 },
+    #[error("snapshot {0} has not recorded its release\nhint: `blixard volume rollback` restores only its data")]
+    NoRelease(String),
+    #[error(
+        "the host with the volumes of {0} is lost\nhint: first restore the data with `blixard volume rollback --restart`"
+    )]
+    NotAtHome(InstanceId),
+    #[error(
+        "a deployment or another rollback has changed the VM meanwhile, so the volumes of {0} are unchanged\n\
+         hint: see `blixard vm history`, and run the command again"
+    )]
+    Superseded(InstanceId),
+    #[error("the restore point has given way to another operation")]
+    GaveWay,
     #[error(
         "snapshot {name} is on {host}, which is unreachable\nhint: start or upgrade {host}; `blixard volume snapshots` \
          shows where each snapshot is"
@@ -304,6 +324,6 @@ impl JobError {
     }
 
     pub fn is_cancellation(&self) -> bool {
-        matches!(self, Self::Operation(OperationError::Cancelled(_)) | Self::HandedOver { .. })
+        matches!(self, Self::Operation(OperationError::Cancelled(_)) | Self::HandedOver { .. } | Self::GaveWay)
     }
 }

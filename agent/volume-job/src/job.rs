@@ -18,18 +18,22 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_daemon::config::Config;
+use blixard_daemon::history;
 use blixard_host::account::{AccountError, AccountIds, KVM_GROUP};
 use blixard_host::backup::capture::final_changes::FinalChanges;
+use blixard_host::backup::catalog::RecordedRelease;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl, RunState};
 use blixard_host::backup::operation::Operation;
 use blixard_host::backup::targets::PieceEncoding;
+use blixard_host::guest::exec;
+use blixard_host::guest::network::guest_access;
 use blixard_host::hypervisor::holds::backup::BackupHold;
 use blixard_host::run_dir::{self, RunDir};
 use blixard_host::volumes::lock::VolumeLock;
 use blixard_host::volumes::progress::{VolumeProgress, VolumeStep};
 use blixard_host::volumes::{VolumeDir, VolumesError};
-use blixard_model::types::{InstanceId, NodeName, Timestamp};
+use blixard_model::types::{InstanceId, NodeName, StorePath, Timestamp};
 use blixard_proto::api as proto;
 use blixard_proto::state::{VolumeOperation, VolumeState};
 use blixard_sys::{error_chain, wall_clock};
@@ -113,6 +117,7 @@ impl VolumeJobRun {
             is_target_damaged: false,
             excluded: self.config.backups.excluded(&self.source.vm),
             encoding: PieceEncoding::Raw,
+            is_scheduled: self.spec.scheduled,
         }
     }
 
@@ -221,6 +226,19 @@ impl GuestControl for VolumeJobRun {
 
     fn is_member(&self, host: &NodeName) -> bool {
         self.cluster.overview().is_ok_and(|overview| overview.hosts.iter().any(|member| member.name == host.as_str()))
+    }
+
+    fn release_of(&self, runner: &StorePath) -> RecordedRelease {
+        let known = self.cluster.releases(&self.instance, Some(runner)).ok().and_then(|listed| listed.of_runner);
+        known.as_ref().map_or_default(history::to_record)
+    }
+
+    fn sync(&self) -> Result<(), String> {
+        // The agent is asked only for a guest that it can reach, so that no other backup depends on it.
+        if !exec::runs_commands(&guest_access(&self.run_dir, &self.instance)) {
+            return Ok(());
+        }
+        self.cluster.sync_guest(&self.instance, self.config.name()).map_or(Ok(()), Err)
     }
 
     fn set_paused(&self, paused: bool) -> Result<(), String> {

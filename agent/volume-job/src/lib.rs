@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use blixard_daemon::config::Config;
 use blixard_daemon::volume_jobs::{JobDir, JobId, JobRecord};
+use blixard_host::backup::restore_points::PointOccasion;
 use blixard_host::relay;
 use blixard_host::run_dir::RunDir;
 use blixard_model::types::InstanceId;
@@ -34,6 +35,8 @@ pub struct LocalOptions {
     pub next_within: Option<Duration>,
     /// The role of a snapshot that precedes an update.
     pub update: Option<UpdateSnapshot>,
+    /// Present if the snapshot is a restore point.
+    pub point: Option<PointOccasion>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,6 +69,8 @@ impl PreparedJob {
         let jobs = JobDir::new(&RunDir::new(&config.node.run_dir));
         let lock = jobs.lock(&id).map_err(RecordError)?;
         let record = JobRecord::new(config.name().as_str(), &id, spec, JobState::Running);
+        // A restore point records an event only if it fails.
+        let record = JobRecord { needs_event: local.point.is_none(), ..record };
         let recorder = Recorder::new(jobs, id, lock, record)?;
         let job = VolumeJobRun::new(config, socket, &recorder, local)?;
         Ok(Self { recorder, work: Box::new(move || job.run()) })

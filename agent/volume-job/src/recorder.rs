@@ -53,7 +53,13 @@ impl Recorder {
         let result = explain_cancellation(result, self.stop_request());
         let mut record = self.record();
         record_result(&mut record, result);
+        record.needs_event |= record.job.state() == Some(JobState::Failed);
         self.lock.write(&record).map_err(RecordError)?;
+
+        // The records of hourly points would displace those of all other jobs.
+        if record.job.is_scheduled_point() && !record.needs_event {
+            self.jobs.remove(&self.id).map_err(RecordError)?;
+        }
         Ok(record.job.clone())
     }
 

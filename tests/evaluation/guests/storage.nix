@@ -207,6 +207,14 @@ let
       ];
       refused = ''no persistent volume "b.img"'';
     };
+    "a number of restore points reaches the manifest, with the default of the other" = {
+      vm.restorePoints.hourly = 48;
+      holds = { entry, ... }: entry.restorePoints.hourly == 48 && entry.restorePoints.daily == 7;
+    };
+    "disabled restore points reach the manifest" = {
+      vm.restorePoints = false;
+      holds = { entry, ... }: entry.restorePoints.hourly == 0 && entry.restorePoints.daily == 0;
+    };
     "disk limits reach the manifest" = {
       vm.diskLimits.iops = 400;
       holds = { entry, ... }: entry.diskLimits.iops == 400;

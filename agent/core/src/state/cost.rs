@@ -38,6 +38,7 @@ impl State {
             Command::PutVm { name, spec, .. } => is_too_much([of_vm(name), replicas_cost(spec)]),
             Command::SetVmRunning { name: vm, .. }
             | Command::RemoveVm { name: vm }
+            | Command::RollBackToRelease { vm, .. }
             | Command::ControlRollout { vm, .. } => is_too_much([of_vm(vm)]),
             Command::ReportHold { instance, .. } => is_too_much([of_vm(&instance.vm)]),
             Command::Place { instance, .. } | Command::Unplace { instance, .. } => {

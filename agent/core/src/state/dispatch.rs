@@ -88,6 +88,7 @@ impl State {
             Command::ReportDisk { node, report } => self.report_disk(*node, report, at),
             Command::StepRollout { vm, began, step } => self.step_rollout(vm, *began, step, at),
             Command::ControlRollout { vm, back: true } => self.roll_back(vm, at),
+            Command::RollBackToRelease { vm, release } => self.roll_back_to(vm, release, at),
             Command::ControlRollout { vm, back: false } => self.resume_rollout(vm, at),
             Command::Restart { instance, .. } => self.restart(instance, at),
             Command::BeginReboots { nodes } => self.begin_reboots(nodes, at),

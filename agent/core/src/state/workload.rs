@@ -5,6 +5,7 @@ pub(super) mod authors;
 mod check_updates;
 pub(super) mod choices;
 pub(super) mod default_check;
+pub(super) mod earlier_releases;
 mod equivalent_runners;
 pub(super) mod fencing;
 pub(super) mod health;

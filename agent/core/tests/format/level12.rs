@@ -4,7 +4,7 @@ use blixard_model::author::{Author, Revision};
 use blixard_model::command::{AuditAction, DiskReport, RequestIdentity, User};
 use blixard_model::command::{CheckFinding, Command, InstancePhase, LogEntry, ManifestOrigin, SavedFiles, VmReport};
 use blixard_model::format::{encode_row, level_of};
-use blixard_model::manifest::{Manifest, VmSpec};
+use blixard_model::manifest::{Manifest, RestorePoints, VmSpec};
 use blixard_model::runner_history::{ChoiceNumber, HoldCause, HoldReport};
 use blixard_model::types::{ClientId, Hash, Timestamp, TokenId, UserRole};
 use blixard_model::types::{Generation, Hypervisor, InstanceId, Level, NodeId};
@@ -103,6 +103,19 @@ fn recalled() -> Vec<LogEntry> {
     ]
 }
 
+/// Returns entries that declare restore points, and return a VM to a release that the state has never had.
+fn rolled_back() -> Vec<LogEntry> {
+    let restore_points = Some(RestorePoints { hourly: 3, daily: 2 });
+    let store = |name| VmSpec { disk_mib: 1, restore_points, ..plain(name) };
+    let request = Some(RequestIdentity::new(ClientId(14), 1, 0, 1000));
+    let rollback = Command::RollBackToRelease { vm: "store".parse().unwrap(), release: Box::new(store("store1")) };
+    vec![
+        apply(&[("store", store("store2"))]),
+        apply(&[("store", store("store3"))]),
+        LogEntry { request, ..entry(rollback) },
+    ]
+}
+
 #[test]
 fn level_12_encoding_is_stable() {
     let db = VmSpec { root_volume: true, disk_mib: 1, ..checked("db") };
@@ -126,8 +139,8 @@ fn level_12_encoding_is_stable() {
     let is_setup = |entry: &LogEntry| {
         matches!(entry.command, Command::Bootstrap { .. } | Command::RegisterNode { node: NODE, .. })
     };
-    let entries: Vec<_> =
-        samples().into_iter().filter(is_setup).take(2).chain(added).chain(authored()).chain(recalled()).collect();
+    let setup = samples().into_iter().filter(is_setup).take(2);
+    let entries: Vec<_> = setup.chain(added).chain(authored()).chain(recalled()).chain(rolled_back()).collect();
     assert_golden_encoding(include_str!("golden/12.txt"), Level(12), 1, &entries);
 }
 

@@ -1,22 +1,26 @@
 //! Gives the API access to this host's instances.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use blixard_host::confinement;
 use blixard_host::guest::display;
+use blixard_host::guest::exec::{self, ExecConnection, ExecError};
 use blixard_host::guest_monitor::file_systems::FileSystems;
 use blixard_host::inventory::devices::{self, Bridge};
 use blixard_host::inventory::{self, persistence};
 use blixard_host::net::exchange;
 use blixard_host::net::link::calls_netfilter;
 use blixard_host::nix::Archives;
+use blixard_host::requirements::{self, access};
 use blixard_host::run_dir::RunDir;
 use blixard_host::runner::host_paths::UnknownPaths;
 use blixard_host::systemd::HostUnits;
 use blixard_host::volumes::VolumeDir;
 use blixard_model::fence::{FenceStage, FenceStatus};
-use blixard_model::types::{InstanceId, StorePath};
+use blixard_model::types::{InstanceId, Need, StorePath};
 use blixard_model::unit::{HostUsage, UnitPhase, Usage, VmUnit};
 use blixard_net::host_firewall;
 use blixard_net::host_firewall::listing::{Families, HostRuleset};
@@ -32,6 +36,8 @@ use crate::volume_jobs::JobDir;
 
 /// A hypervisor can make any number of links.
 const MAX_LINKS: usize = 100;
+/// How long a backup or snapshot waits for its guest to sync.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub struct LocalInstances<U> {
     pub units: Arc<U>,
@@ -105,6 +111,35 @@ impl<U: HostUnits> Instances for LocalInstances<U> {
 
     async fn take_snapshot_base(&self, instance: InstanceId, runner: StorePath) {
         self.units.take_snapshot_base(&instance, &runner).await;
+    }
+
+    async fn compare_runners(&self, before: StorePath, after: StorePath) -> Result<Vec<String>, String> {
+        self.units.compare_runners(&before, &after).await.map_err(|error| error_chain(&error))
+    }
+
+    async fn unmet_needs(&self, mut needs: BTreeSet<Need>) -> BTreeSet<Need> {
+        // Only the fence knows whether it resets the host, and no release changes that.
+        needs.remove(&Need::Reset);
+        let config = self.config.clone();
+        let check = move || {
+            let readable = access::readable(&config.node.run_dir, config.vm_account(), &needs);
+            let is_readable = |need: &Need| readable.as_ref().ok().is_none_or(|readable| readable.contains(need));
+            &needs - &requirements::met(needs.clone(), &RunDir::new(&config.node.run_dir), false, is_readable)
+        };
+        tokio::task::spawn_blocking(check).await.unwrap_or_default()
+    }
+
+    async fn sync_guest(&self, instance: InstanceId) -> Result<(), String> {
+        let access = self.units.guest_access(&instance);
+        if !exec::runs_commands(&access) {
+            return Ok(());
+        }
+        let sync = exec::run(&access, "sync", SYNC_TIMEOUT, ExecConnection::Shared);
+        match tokio::time::timeout(SYNC_TIMEOUT, sync).await.unwrap_or(Err(ExecError::TimedOut(SYNC_TIMEOUT))) {
+            // Such a guest was never meant to run commands.
+            Ok(()) | Err(ExecError::Forbidden(_) | ExecError::GuestAgent(_)) => Ok(()),
+            Err(error) => Err(error_chain(&error)),
+        }
     }
 
     async fn active(&self) -> Result<Vec<InstanceId>, String> {

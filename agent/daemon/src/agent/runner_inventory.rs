@@ -67,6 +67,7 @@ pub async fn run<U: HostUnits>(
         images: Images::default(),
         retries: Retries::default(),
         fetching: JoinSet::new(),
+        remembering: JoinSet::new(),
     };
 
     loop {
@@ -100,6 +101,8 @@ struct RunnerTracker<U> {
     retries: Retries,
     /// At most one task, which returns the runners that it has tried.
     fetching: JoinSet<Vec<StorePath>>,
+    /// At most one task, which stores the hashes of runners.
+    remembering: JoinSet<()>,
 }
 
 impl<U: HostUnits> RunnerTracker<U> {
@@ -116,6 +119,13 @@ impl<U: HostUnits> RunnerTracker<U> {
         let due = self.retries.due(&missing, Instant::now());
         if self.fetching.is_empty() && !due.is_empty() {
             self.fetching.spawn(fetch(Arc::clone(&self.units), due));
+        }
+
+        self.remembering.try_join_next();
+        if self.remembering.is_empty() {
+            let with_volumes = listing.runners.iter().filter(|one| one.has_volumes);
+            let runners = with_volumes.filter_map(|one| one.runner.parse().ok()).collect();
+            self.remembering.spawn(remember(Arc::clone(&self.units), runners));
         }
 
         let mut inventory = listing.digest.map(|digest| inventory(RunnersDigest(digest), &missing));
@@ -154,6 +164,13 @@ async fn fetch<U: HostUnits>(units: Arc<U>, runners: Vec<StorePath>) -> Vec<Stor
         tried.push(runner);
     }
     tried
+}
+
+async fn remember<U: HostUnits>(units: Arc<U>, runners: BTreeSet<StorePath>) {
+    if let Err(error) = units.remember_runners(runners).await {
+        // The next listing tries again, and the status reports a failing disk.
+        tracing::debug!(%error, "cannot store the hashes of a runner");
+    }
 }
 
 fn publish<T: PartialEq>(sender: &watch::Sender<T>, latest: T) {

@@ -21,6 +21,7 @@ pub(super) mod power_off;
 pub(super) mod prefetch;
 mod provider_routes;
 mod rehearsability;
+mod releases;
 pub(super) mod runners;
 mod saved_files;
 pub(super) mod shutdown;

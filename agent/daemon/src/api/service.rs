@@ -9,6 +9,7 @@ use blixard_model::manifest::VmSpec;
 use blixard_model::unit::Usage;
 use blixard_proto::api as proto;
 use blixard_proto::rpc::Rpc;
+use blixard_sys::error_chain;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
@@ -397,6 +398,50 @@ impl proto::api_server::Api for ApiService {
         request: Request<proto::BringRunnerRequest>,
     ) -> Result<Response<Self::BringRunnerStream>, Status> {
         Ok(Response::new(Box::pin(self.fetch_runner(request.get_ref())?)))
+    }
+
+    async fn list_releases(
+        &self,
+        request: Request<proto::ListReleasesRequest>,
+    ) -> Result<Response<proto::ListReleasesReply>, Status> {
+        self.releases(request.get_ref()).map(Response::new)
+    }
+
+    async fn roll_back_to_release(
+        &self,
+        request: Request<proto::RollBackToReleaseRequest>,
+    ) -> Result<Response<proto::RollBackToReleaseReply>, Status> {
+        let proto::RollBackToReleaseRequest { vm, spec } = request.into_inner();
+        let vm = parse(&vm)?;
+        let release = VmSpec::parse(spec.as_bytes()).map_err(|error| Status::invalid_argument(error_chain(&error)))?;
+        let index = self.change_vm(&vm, Command::RollBackToRelease { vm: vm.clone(), release: release.into() }).await?;
+        Ok(Response::new(proto::RollBackToReleaseReply { index }))
+    }
+
+    type PrepareRunnerStream = Pin<Box<dyn Stream<Item = Result<proto::PrepareRunnerReply, Status>> + Send>>;
+
+    async fn prepare_runner(
+        &self,
+        request: Request<proto::PrepareRunnerRequest>,
+    ) -> Result<Response<Self::PrepareRunnerStream>, Status> {
+        Ok(Response::new(Box::pin(self.prepare_host(request.into_inner())?)))
+    }
+
+    async fn compare_runners(
+        &self,
+        request: Request<proto::CompareRunnersRequest>,
+    ) -> Result<Response<proto::CompareRunnersReply>, Status> {
+        let proto::CompareRunnersRequest { before, after, .. } = request.into_inner();
+        let compared = self.instances()?.compare_runners(parse(&before)?, parse(&after)?).await;
+        Ok(Response::new(proto::CompareRunnersReply { changes: compared.map_err(Status::not_found)? }))
+    }
+
+    async fn sync_guest(
+        &self,
+        request: Request<proto::SyncGuestRequest>,
+    ) -> Result<Response<proto::SyncGuestReply>, Status> {
+        let synced = self.instances()?.sync_guest(parse(&request.into_inner().instance)?).await;
+        Ok(Response::new(proto::SyncGuestReply { failure: synced.err().unwrap_or_default() }))
     }
 
     type ReadStoreStream = Pin<Box<dyn Stream<Item = Result<proto::ReadStoreReply, Status>> + Send>>;

@@ -180,7 +180,11 @@ impl Findings {
 /// Returns the jobs that `blixard status` shows.
 fn shown_jobs(jobs: &[ObservedJob]) -> Vec<proto::VolumeJob> {
     let all = jobs.iter().map(|job| &job.record.job);
-    all.filter(|job| !job.is_finished() && !job.is_listing()).take(MAX_ENTRIES).cloned().collect()
+    // A scheduled restore point gives way to everything, so nothing may wait for it.
+    all.filter(|job| !job.is_finished() && !job.is_listing() && !job.is_scheduled_point())
+        .take(MAX_ENTRIES)
+        .cloned()
+        .collect()
 }
 
 fn booted_runners(run_dir: &RunDir, instances: &[InstanceId]) -> Vec<proto::BootedRunner> {

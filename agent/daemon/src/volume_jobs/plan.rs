@@ -69,6 +69,8 @@ fn describe_restore(spec: &proto::VolumeJobSpec, source: Source<'_>) -> String {
 
     if !spec.restore_as.is_empty() {
         format!("a copy of {} {origin}", spec.instance)
+    } else if spec.with_release {
+        format!("{origin}, with its release and a restart")
     } else if spec.restart {
         format!("{origin}, with a restart")
     } else if spec.operation() == Some(VolumeOperation::UndoUpdate) {

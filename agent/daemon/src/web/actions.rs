@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::volumes::{self, Point};
-use super::{WebError, details};
+use super::{WebError, details, rollback};
 use crate::api::AuthenticatedApi;
 use crate::new_volumes::VolumeWait;
 use crate::power_off::power_off;
@@ -79,6 +79,7 @@ pub(super) enum WebAction {
     Backup(Point),
     Verify(Point),
     Restore(Point),
+    ReturnTo(Point),
     DeleteSnapshot(Point),
     CancelJob {
         host: String,
@@ -154,6 +155,7 @@ async fn perform(api: AuthenticatedApi, action: WebAction) -> Result<ActionReply
         WebAction::Backup(point) => volumes::start(&api, point.job(VolumeOperation::Backup)).await.map(drop),
         WebAction::Verify(point) => volumes::start(&api, point.job(VolumeOperation::Verify)).await.map(drop),
         WebAction::Restore(point) => volumes::start(&api, restore(&api, &point).await?).await.map(drop),
+        WebAction::ReturnTo(point) => rollback::start(&api, &point).await,
         WebAction::DeleteSnapshot(point) => {
             volumes::start(&api, point.job(VolumeOperation::DeleteSnapshot)).await.map(drop)
         }
@@ -181,6 +183,7 @@ pub(super) async fn plan(
         WebAction::ConfirmDead { host } => Operation::ConfirmDead(confirm_dead(host)),
         WebAction::Stop { vm } | WebAction::ForceOff { vm } => Operation::SetVmRunning(stop(vm)),
         WebAction::Restore(point) => return Ok(Json(volumes::plan(&api, &restore(&api, &point).await?).await?)),
+        WebAction::ReturnTo(point) => return Ok(Json(rollback::plan(&api, &point).await?)),
         _ => return Err(Status::invalid_argument("this action has no plan").into()),
     };
     let request = proto::PlanOperationRequest { operation: Some(operation) };

@@ -16,6 +16,7 @@ use tonic::Status;
 
 use super::{WebError, hosts};
 use crate::api::AuthenticatedApi;
+use crate::history::{self, DeployedRelease};
 use crate::volume_jobs::JobId;
 use crate::volume_jobs::host::substitute;
 use crate::volume_jobs::plan::{add_step, planning};
@@ -28,9 +29,17 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) struct RestorePointListing {
     target: &'static str,
     points: Vec<proto::VolumeBackup>,
+    /// With the snapshots, the releases of the VM, oldest first.
+    releases: Vec<ListedRelease>,
     warnings: Vec<String>,
     /// Why there is no list. Empty if there is one.
     error: String,
+}
+
+#[derive(Serialize)]
+struct ListedRelease {
+    origin: Option<proto::Release>,
+    changes: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -86,14 +95,19 @@ async fn host_for(api: &AuthenticatedApi, spec: &proto::VolumeJobSpec) -> Result
 
 /// Queues a job, and returns it.
 pub(super) async fn start(api: &AuthenticatedApi, spec: proto::VolumeJobSpec) -> Result<proto::VolumeJob, Status> {
+    Ok(api.client().start_volume_job(request_for(api, spec).await?).await?.into_inner())
+}
+
+pub(super) async fn request_for(
+    api: &AuthenticatedApi,
+    spec: proto::VolumeJobSpec,
+) -> Result<proto::StartVolumeJobRequest, Status> {
     let host = host_for(api, &spec).await?;
-    let request =
-        proto::StartVolumeJobRequest { host, id: JobId::random().as_str().to_owned(), spec: Some(spec), trial: None };
-    Ok(api.client().start_volume_job(request).await?.into_inner())
+    Ok(proto::StartVolumeJobRequest { host, id: JobId::random().as_str().to_owned(), spec: Some(spec), trial: None })
 }
 
 /// Waits for a job that only reads, and returns it if it has succeeded.
-async fn finish(api: &AuthenticatedApi, mut job: proto::VolumeJob) -> Result<proto::VolumeJob, Status> {
+pub(super) async fn finish(api: &AuthenticatedApi, mut job: proto::VolumeJob) -> Result<proto::VolumeJob, Status> {
     let polling = async {
         let mut pacer = PollPacer::default();
         while !job.is_finished() {
@@ -116,10 +130,26 @@ async fn finish(api: &AuthenticatedApi, mut job: proto::VolumeJob) -> Result<pro
 }
 
 pub(super) async fn plan(api: &AuthenticatedApi, spec: &proto::VolumeJobSpec) -> Result<OperationPlan, Status> {
-    let planned = finish(api, start(api, planning(spec)).await?).await?;
     let mut plan = OperationPlan::default();
-    add_step(&mut plan, &planned.host, spec, &planned);
-    Ok(plan)
+    extend_plan(api, &mut plan, spec).await.map(|()| plan)
+}
+
+pub(super) async fn extend_plan(
+    api: &AuthenticatedApi,
+    plan: &mut OperationPlan,
+    spec: &proto::VolumeJobSpec,
+) -> Result<(), Status> {
+    let planned = finish(api, start(api, planning(spec)).await?).await?;
+    add_step(plan, &planned.host, spec, &planned);
+    Ok(())
+}
+
+/// Returns the releases of the VM whose snapshots `job` has listed.
+async fn list_releases(api: &AuthenticatedApi, vm: &str, job: &proto::VolumeJob) -> Vec<ListedRelease> {
+    let client = api.client();
+    let releases = history::releases(&client, vm, &job.backups).await;
+    let deployed = history::with_changes(&client, &job.host, releases).await.into_iter();
+    deployed.map(|DeployedRelease { release, changes }| ListedRelease { origin: release.origin, changes }).collect()
 }
 
 #[derive(Deserialize)]
@@ -146,7 +176,15 @@ pub(super) async fn restore_points(
         };
         Ok(Some(match listed {
             Ok(job) => {
-                RestorePointListing { target, points: job.backups, warnings: job.warnings, error: String::new() }
+                let releases =
+                    if target.is_empty() { list_releases(&api, instance.vm.as_str(), &job).await } else { Vec::new() };
+                RestorePointListing {
+                    target,
+                    points: job.backups,
+                    releases,
+                    warnings: job.warnings,
+                    error: String::new(),
+                }
             }
             Err(error) => RestorePointListing { target, error: error.message().to_owned(), ..<_>::default() },
         }))

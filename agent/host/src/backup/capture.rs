@@ -8,7 +8,8 @@
 //! | other or paused, for a snapshot | the files themselves | until they are cloned or copied |
 //! | other or paused, for a backup | temporary local copies, if there is room | until they are cloned or copied |
 //!
-//! A guest that runs qemu-guest-agent has its file systems frozen at that point in time.
+//! A guest that runs qemu-guest-agent has its file systems frozen at that point in time, except for a restore point. Any
+//! other guest only syncs them just before, because a frozen root could block the login that would thaw it.
 
 pub mod bitmaps;
 pub mod exported_disk;
@@ -45,6 +46,8 @@ pub enum CapturePurpose {
     Backup,
     /// The volumes' own file system.
     Snapshot,
+    /// The same, for a copy that matters less than the guest.
+    RestorePoint,
 }
 
 /// Dropping a capture resumes the guest and cleans up in QEMU.
@@ -173,17 +176,30 @@ impl<'a> Capture<'a> {
         purpose: CapturePurpose,
         tracking: Option<&TrackingBitmaps>,
     ) -> Result<(), OperationError> {
-        let mut freeze = qmp_socket.and_then(|socket| Freeze::begin(directory, socket));
+        let is_expendable = purpose == CapturePurpose::RestorePoint;
+        let freezable = if is_expendable { None } else { qmp_socket };
+        let mut freeze = freezable.and_then(|socket| Freeze::begin(directory, socket));
         self.warnings.extend(freeze.as_ref().and_then(Freeze::warning));
+        if freeze.is_none()
+            && self.guest.state() != RunState::Paused
+            && let Err(reason) = self.guest.sync()
+        {
+            self.warnings.push(format!("the guest has not synced, so the copy may lack its latest files: {reason}"));
+        }
 
-        // A local snapshot with reflinks does without QEMU, because the guest is paused only until the files are
-        // cloned.
+        // A clone does without QEMU, because the guest is paused only briefly. A copy that has a bitmap is no clone.
         let parent = directory.parent().unwrap_or(directory);
         if let Some(socket) = qmp_socket
-            && (purpose == CapturePurpose::Backup || !supports_reflinks(directory, parent))
+            && (purpose == CapturePurpose::Backup || tracking.is_some() || !supports_reflinks(directory, parent))
         {
             let images: Vec<_> = self.files.keys().cloned().collect();
-            match QemuSnapshot::take(directory, socket, &images, tracking, OverlayPriority::Snapshot) {
+            let take = |priority| QemuSnapshot::take(directory, socket, &images, tracking, priority);
+            let taken = match take(if is_expendable { OverlayPriority::Guest } else { OverlayPriority::Snapshot }) {
+                // A point ends long before the disk is full, which is when the priority would matter.
+                Err(QemuSnapshotError::OldQemu) => take(OverlayPriority::Snapshot),
+                taken => taken,
+            };
+            match taken {
                 Ok(snapshot) => {
                     self.snapshot = Some(snapshot);
                     self.warnings.extend(freeze.as_mut().and_then(Freeze::thaw));

@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_model::author::Release;
+use blixard_model::manifest::RestorePoints;
 use blixard_model::types::{ClusterId, Generation, InstanceId, NodeName, StorePath, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -59,6 +61,38 @@ pub struct BackupMetadata {
     /// Why each volume that was not excluded is not among `images`. A backup with any has failed, and is partial.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lacking: BTreeMap<String, String>,
+    /// For a backup, whether a schedule has made it. Release 0.5.0 has not recorded that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scheduled: Option<bool>,
+    /// Present for a snapshot that nobody has asked for; see [`super::restore_points`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_point: Option<RestorePointRecord>,
+    /// For a snapshot of plain files, how long it has paused its guest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused_ms: Option<u64>,
+    /// For a snapshot of `snapshotBeforeUpdate`, the runner that a rollback of that update returns to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback_runner: Option<StorePath>,
+    /// The release of `runner`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<RecordedRelease>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RestorePointRecord {
+    /// The VM's setting at that time.
+    pub kept: RestorePoints,
+    /// Stays the same as long as nothing writes to the images.
+    pub images_stamp: String,
+}
+
+/// The release that has written the data, as far as the cluster knew it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RecordedRelease {
+    pub origin: Option<Release>,
+    /// The VM as a manifest declares it, which only a snapshot has. It is not parsed here, so that a field of a later
+    /// release leaves the rest of the metadata readable.
+    pub spec: Option<serde_json::Value>,
 }
 
 /// How an incremental backup was made.
@@ -85,6 +119,27 @@ impl BackupMetadata {
 
     pub fn volume_ids(&self) -> BTreeSet<VolumeId> {
         self.images.keys().map(|image| self.id_of(image)).filter(|id| !id.is_small_disk()).collect()
+    }
+
+    /// Returns whether this is a snapshot that no user or option has asked for. A command uses it only by its name or time.
+    pub fn is_implicit(&self) -> bool {
+        self.restore_point.is_some() || self.before_stop
+    }
+
+    pub fn is_scheduled_point(&self) -> bool {
+        self.restore_point.is_some() && !self.before_update && !self.before_stop
+    }
+
+    /// Returns whether this is a snapshot that a host has taken by itself, with or without an option.
+    pub fn is_automatic(&self) -> bool {
+        self.is_implicit() || self.before_update
+    }
+
+    /// Returns the runners that a return to this snapshot's release may need.
+    pub fn runners(&self) -> impl Iterator<Item = StorePath> {
+        let spec = self.release.as_ref().and_then(|release| release.spec.as_ref());
+        let declared = spec.and_then(|spec| spec["runners"][usize::from(self.instance.replica)].as_str()?.parse().ok());
+        self.runner.clone().into_iter().chain(declared)
     }
 
     pub fn is_partial(&self) -> bool {

@@ -65,6 +65,10 @@ impl Operation<'_> {
         let describe = |metadata: &mut BackupMetadata| {
             metadata.sequence = sequence;
             metadata.cluster = self.cluster;
+            metadata.scheduled = Some(self.is_scheduled);
+            if let Some(release) = &mut metadata.release {
+                release.spec = None;
+            }
         };
         let base =
             catalog.backups().rfind(|old| old.metadata.incremental.is_some() && old.metadata.cluster == self.cluster);

@@ -7,6 +7,7 @@ use blixard_model::types::{InstanceId, NodeName};
 
 use super::capture::qemu_snapshot::QemuSnapshotError;
 use super::catalog::ChoiceError;
+use super::restore_points::MissingPoint;
 use super::targets::restic::error::ResticError;
 use crate::account::AccountError;
 use crate::files::space::SpaceError;
@@ -99,6 +100,8 @@ pub enum OperationError {
     Cancelled(#[from] Cancelled),
     #[error(transparent)]
     Choice(#[from] ChoiceError),
+    #[error(transparent)]
+    MissingPoint(#[from] MissingPoint),
     #[error(transparent)]
     Mount(#[from] MountError),
     #[error(transparent)]

@@ -1,8 +1,9 @@
 //! What a copy needs to know about the guest that uses the volumes, and how it pauses that guest.
 
-use blixard_model::types::{InstanceId, NodeName};
+use blixard_model::types::{InstanceId, NodeName, StorePath};
 
 use super::capture::final_changes::FinalChanges;
+use super::catalog::RecordedRelease;
 use crate::account::{AccountError, AccountIds};
 use crate::fence::processes_of;
 use crate::hypervisor::holds::Holds;
@@ -36,6 +37,15 @@ pub trait GuestControl {
     /// # Errors
     /// It does not exist.
     fn account(&self) -> Result<AccountIds, AccountError>;
+
+    /// Returns the release with which the instance has run `runner`, as far as the cluster knows it.
+    fn release_of(&self, runner: &StorePath) -> RecordedRelease;
+
+    /// Makes the running guest write its cached files to its volumes, if its host can log in.
+    ///
+    /// # Errors
+    /// Returns the reason for the user.
+    fn sync(&self) -> Result<(), String>;
 
     /// Takes or releases the hold of a backup.
     ///

@@ -1,13 +1,14 @@
 //! What backups, snapshots and restores have in common: their context, their outcome, and the copy of live volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io;
 
 use blixard_model::types::{ClusterId, InstanceId, NodeName, Timestamp};
 
 use super::capture::qemu_snapshot::QemuSnapshot;
 use super::capture::{Capture, CapturePurpose, open_images};
-use super::catalog::{BackupMetadata, CatalogEntry};
+use super::catalog::{BackupMetadata, CatalogEntry, RecordedRelease};
 use super::error::OperationError;
 use super::guest::{GuestControl, RunState};
 use super::left_out::{self, LeftOut};
@@ -38,6 +39,8 @@ pub struct Operation<'a> {
     /// The images that backups leave out. Snapshots have them.
     pub excluded: &'a [String],
     pub encoding: PieceEncoding,
+    /// Whether a schedule makes the backup, or applies its retention.
+    pub is_scheduled: bool,
 }
 
 /// A new backup or snapshot, and the limits of that success.
@@ -82,6 +85,12 @@ impl Operation<'_> {
         if after == before { Ok(()) } else { self.update_note(|note| change(&mut note.backups)).map(drop) }
     }
 
+    /// Opens all disks of the instance.
+    pub(super) fn open_volumes(&self) -> Result<BTreeMap<String, File>, OperationError> {
+        let images = self.volumes.disks(self.instance)?.unwrap_or_default();
+        open_images(self.volumes, self.instance, &images, self.guest)
+    }
+
     /// Copies the volumes into an opened store, as they are at one point in time. `describe` completes the metadata.
     pub(super) fn copy_to(
         &self,
@@ -117,17 +126,18 @@ impl Operation<'_> {
         }
         let LeftOut { volumes: mut lacking, mut warnings } = LeftOut::find(&directory, &note, &images, excluded);
         // A rollback keeps whatever a snapshot lacks, and an update must not wait for a snapshot of a device.
-        if purpose == CapturePurpose::Snapshot {
+        if purpose != CapturePurpose::Backup {
             warnings
                 .extend(std::mem::take(&mut lacking).iter().map(|(image, reason)| left_out::warning(image, reason)));
         }
 
         let files = open_images(self.volumes, self.instance, &images, self.guest)?;
-        let is_beside_volumes = purpose == CapturePurpose::Snapshot
+        let is_beside_volumes = purpose != CapturePurpose::Backup
             || store.local_path().is_some_and(|path| self.volumes.shares_file_system(self.instance, path));
         let disk = if is_beside_volumes { TargetDisk::OfVolumes } else { TargetDisk::Other };
         store.ensure_space(&files.values().collect::<Vec<_>>(), disk)?;
-        let allocated = files.values().filter_map(|file| Some(FileDisk::whole(file).ok()?.allocated_bytes())).sum();
+        let allocated = allocated_bytes(&files);
+        let release = note.runner.as_ref().map(|runner| self.guest.release_of(runner));
 
         self.progress.check()?;
         let mut capture = Capture::take(&directory, files, self.guest, purpose, store.tracking(), self.progress)?;
@@ -137,12 +147,18 @@ impl Operation<'_> {
             );
         }
 
+        // An update does not wait long for a point, and the data of its runner must not be recorded as the previous one's.
+        let runner_now = self.volumes.read_note(&self.instance.to_string()).and_then(|note| note.runner);
+        if purpose == CapturePurpose::RestorePoint && runner_now != note.runner {
+            return Err(OperationError::Changed);
+        }
+
         let mut sizes = BTreeMap::new();
         for image in &images {
             sizes.insert(image.clone(), capture.disk(image)?.bytes());
         }
         // Restored volumes have no generation until their next move.
-        let generation = if purpose == CapturePurpose::Snapshot && note.since.0 > 0 { Some(note.since) } else { None };
+        let generation = if purpose != CapturePurpose::Backup && note.since.0 > 0 { Some(note.since) } else { None };
         let mut metadata = BackupMetadata {
             instance: self.instance.clone(),
             node: self.node.clone(),
@@ -159,13 +175,24 @@ impl Operation<'_> {
             incremental: None,
             generation,
             lacking: lacking.into_iter().map(|(image, reason)| (image, reason.to_owned())).collect(),
+            scheduled: None,
+            restore_point: None,
+            paused_ms: None,
+            rollback_runner: None,
+            release,
         };
         describe(&mut metadata);
+        metadata.release.take_if(|release| *release == RecordedRelease::default());
 
         let metadata = store.write(name, metadata, &mut capture, self.progress)?;
         warnings.append(&mut capture.warnings);
         Ok(Made { entry: CatalogEntry::new(name.to_owned(), metadata), warnings })
     }
+}
+
+/// Returns the disk space that `images` use.
+pub(super) fn allocated_bytes(images: &BTreeMap<String, File>) -> u64 {
+    images.values().filter_map(|file| Some(FileDisk::whole(file).ok()?.allocated_bytes())).sum()
 }
 
 /// Returns the id under which each of `images` is stored, or `None` if none of them is a volume. A small disk has no id

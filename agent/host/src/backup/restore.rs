@@ -13,6 +13,7 @@ use super::catalog::{Backup, Catalog};
 use super::error::OperationError;
 use super::guest::RunState;
 use super::operation::Operation;
+use super::restore_points::room::make_room_in;
 use super::targets::BackupStore;
 use crate::account::AccountIds;
 use crate::files::FileIdentity;
@@ -102,7 +103,9 @@ impl Operation<'_> {
         let own = self.instance.to_string();
         let metadata = backup.metadata;
         let staged = Staged::create(self.volumes, self.instance, owner)?;
-        ensure_free(staged.path(), store.space_needed(backup, staged.path()).saturating_add(HOST_RESERVE_BYTES))?;
+        let needed = store.space_needed(backup, staged.path()).saturating_add(HOST_RESERVE_BYTES);
+        make_room_in(staged.path(), self.volumes, needed, |point| point.name == backup.name);
+        ensure_free(staged.path(), needed)?;
 
         let present = self.volumes.images(&own)?.unwrap_or_default();
         let current = if present.is_empty() {

@@ -1,15 +1,17 @@
 //! Decides which of an instance's backups stay, and removes the others.
 //!
-//! Only backups of this cluster are removed, and one that has been read back always stays.
+//! Only backups of this cluster are removed, and one that has been read back always stays. Manual and scheduled backups
+//! are counted apart, and each kind removes only its own.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 
 use blixard_sys::ErrorText;
 
-use super::catalog::{Backup, Catalog};
+use super::catalog::{Backup, BackupMetadata, Catalog};
 use super::error::OperationError;
 use super::operation::Operation;
+use super::restore_points::retention::daily;
 use super::targets::BackupStore;
 use crate::volumes::VolumesError;
 use crate::volumes::backup_history::{BackupFailure, BackupHistory};
@@ -50,6 +52,15 @@ impl Operation<'_> {
         })
     }
 
+    /// Returns whether a backup among `all` counts together with those that this operation makes.
+    ///
+    /// One of release 0.5.0 counts as scheduled if a schedule uses the target, and is then not displaced by manual ones.
+    fn is_of_own_kind(&self, backup: &BackupMetadata, all: &Catalog) -> bool {
+        let has_schedule =
+            || self.target.is_some() || all.backups().any(|other| other.metadata.scheduled == Some(true));
+        backup.scheduled.unwrap_or_else(has_schedule) == self.is_scheduled
+    }
+
     /// Returns the names of the backups to remove. May read backups to confirm that those that stay are intact.
     fn surplus(
         &self,
@@ -81,14 +92,16 @@ impl Operation<'_> {
             .backups()
             .filter(|backup| !backup.metadata.volume_ids().is_disjoint(&current_ids) && !damaged.contains(backup.name))
             .collect();
-        let Some(&latest) = candidates.iter().rfind(|backup| !doubtful.contains(backup.name)) else {
+        let of_kind = own.filtered(|metadata| self.is_of_own_kind(metadata, &own));
+        let is_good = |backup: &&Backup<'_>| !doubtful.contains(backup.name) && of_kind.get(backup.name).is_some();
+        let Some(&latest) = candidates.iter().rfind(is_good) else {
             return Ok(Vec::new());
         };
         let is_incremental = latest.metadata.incremental.is_some();
         let shares_data = is_incremental || store.deduplicates();
 
         let mut failure = None;
-        let mut surplus = own.surplus(latest, keep.get(), &doubtful, |backup, image| {
+        let mut surplus = of_kind.surplus(latest, keep.get(), &doubtful, |backup, image| {
             let Err(error) = store.read(backup, image, None, self.progress) else { return true };
             failure = Some(self.record_damage(store, backup, &error).err().unwrap_or(error));
             false
@@ -103,6 +116,12 @@ impl Operation<'_> {
             let is_earlier = own.get(name).is_some_and(|entry| entry.sequence <= latest.metadata.sequence);
             is_earlier || damaged.contains(name)
         });
+        // A schedule that runs more than once a day still reaches back `keep` days.
+        if self.is_scheduled {
+            let good: Vec<_> = of_kind.backups().filter(|backup| !doubtful.contains(backup.name)).collect();
+            let daily = daily(&good, keep.get());
+            surplus.retain(|name| !daily.iter().any(|backup| backup.name == name));
+        }
         // The verified backup stays too. Keeping it costs only the changes since, while replacing it would mean reading
         // all of the latest.
         if is_incremental

@@ -93,6 +93,7 @@ impl HostListing {
                     .iter()
                     .filter(|known| known.before_update)
                     .find_map(|known| known.runner.clone()),
+                is_implicit: metadata.as_ref().is_ok_and(BackupMetadata::is_implicit),
             };
             let entry = CatalogEntry { name: own.name.clone(), sequence: own.sequence, metadata };
             Located { stored, entry, damage: own.damage.clone(), is_reachable: true }

@@ -1,8 +1,6 @@
 //! The free space of a file system.
 
-use std::collections::HashMap;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -54,27 +52,6 @@ pub enum SpaceError {
     Insufficient { path: PathBuf, needed: u64, free: u64 },
     #[error("cannot read the free space of {}", path.display())]
     Read { path: PathBuf, source: io::Error },
-}
-
-/// Returns the bytes of the files in `trees` that have no hard link elsewhere. What cannot be read does not count.
-pub fn bytes_freed_by_removing(trees: impl Iterator<Item = PathBuf>) -> u64 {
-    let mut links_seen = HashMap::<u64, u64>::new();
-    let mut bytes = 0;
-    let mut unvisited: Vec<_> = trees.collect();
-    while let Some(path) = unvisited.pop() {
-        let Ok(file) = path.symlink_metadata() else { continue };
-        if file.is_dir() {
-            unvisited.extend(path.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()));
-            continue;
-        }
-
-        let links = links_seen.entry(file.ino()).or_default();
-        *links += 1;
-        if *links == file.nlink() {
-            bytes += file.blocks() * 512;
-        }
-    }
-    bytes
 }
 
 /// Checks that the file system of `path` has `needed` bytes free, not counting the blocks reserved for root.

@@ -1,4 +1,4 @@
-//! Fetches runners from other hosts, for a host whose system closure does not contain them all.
+//! Fetches runners from other hosts: those that this host's system lists but omits, and those that it has had before.
 //!
 //! ```text
 //!  another host ──▶ a binary cache in a directory ──▶ nix-store, which verifies each path against this host's list
@@ -21,6 +21,7 @@ use super::archives::{Archives, PeerFuture};
 use super::cache::{Cache, CacheFetchError};
 use super::contents::{PathInfo, StoreContents};
 use super::program::NixProgram;
+use super::remembered::RememberedRunners;
 use super::roots::TempRoots;
 use crate::files::space::Space;
 
@@ -40,8 +41,9 @@ pub trait StorePeers: Send + Sync {
 
 /// Fetches runners from peers.
 pub struct PeerFetcher {
-    /// The file that lists all paths that may be fetched. See [`StoreContents`].
-    list: PathBuf,
+    /// The file that lists the paths which this host's system omits. See [`StoreContents`].
+    list: Option<PathBuf>,
+    pub(super) remembered: RememberedRunners,
     /// The directory for downloads that are not yet in the store.
     dir: PathBuf,
     peers: OnceLock<Arc<dyn StorePeers>>,
@@ -66,8 +68,34 @@ impl fmt::Debug for PeerFetcher {
 }
 
 impl PeerFetcher {
-    pub fn new(list: PathBuf, dir: PathBuf) -> Self {
-        Self { list, dir, peers: OnceLock::new(), history: Mutex::default() }
+    pub fn new(list: Option<PathBuf>, remembered: PathBuf, dir: PathBuf) -> Self {
+        Self { list, remembered: RememberedRunners(remembered), dir, peers: OnceLock::new(), history: Mutex::default() }
+    }
+
+    /// Returns whether this host may know the hashes of a runner.
+    pub(super) fn may_know(&self, runner: &StorePath) -> bool {
+        self.list.is_some() || self.remembered.has(runner)
+    }
+
+    /// Returns a list with the closure of `runner`, as text and parsed. That of the configuration comes first.
+    fn list_for(
+        configured: Option<&Path>,
+        remembered: &RememberedRunners,
+        runner: &StorePath,
+    ) -> Result<(String, StoreContents), String> {
+        if let Some(path) = configured {
+            let list = path.display();
+            let text = input::read_text(path, limits::STORE_PATHS_FILE)
+                .map_err(|error| format!("cannot read {list}: {error}"))?;
+            let contents = StoreContents::parse(&text).map_err(|wrong| format!("cannot use {list}: {wrong}"))?;
+            if contents.closure(runner).is_some() || !remembered.has(runner) {
+                return Ok((text, contents));
+            }
+        }
+        let text = remembered.read(runner).map_err(|error| format!("cannot read the runner's hashes: {error}"))?;
+        let contents =
+            StoreContents::parse(&text).map_err(|wrong| format!("cannot use the runner's hashes: {wrong}"))?;
+        Ok((text, contents))
     }
 
     /// Enables fetching.
@@ -88,12 +116,11 @@ impl PeerFetcher {
         timeout: Duration,
     ) -> Result<TempRoots, String> {
         let Some(peers) = self.peers.get() else { return Err("this host is not a cluster member yet".to_owned()) };
-        let list = self.list.display();
-        let path = self.list.clone();
-        let read = tokio::task::spawn_blocking(move || input::read_text(path, limits::STORE_PATHS_FILE)).await;
-        let text =
-            read.unwrap_or_else(|error| Err(error.into())).map_err(|error| format!("cannot read {list}: {error}"))?;
-        let contents = StoreContents::parse(&text).map_err(|wrong| format!("cannot use {list}: {wrong}"))?;
+        let configured = self.list.clone();
+        let remembered = self.remembered.clone();
+        let wanted = runner.clone();
+        let read = tokio::task::spawn_blocking(move || Self::list_for(configured.as_deref(), &remembered, &wanted));
+        let (text, contents) = read.await.map_err(|error| error.to_string())??;
         let closure = contents.closure(runner).ok_or(
             "this host's configuration does not list the runner; switch this host to the same configuration \
                  as the other hosts",

@@ -46,6 +46,12 @@ impl NixProgram {
         self.output(&["--query", "--requisites", path], HANG_TIMEOUT).await
     }
 
+    /// Returns the hashes and references of a path's closure.
+    pub async fn dump_closure(&self, path: &str) -> CommandResult {
+        let closure = self.requisites(path).await?;
+        self.output(&std::iter::once("--dump-db").chain(closure.lines()).collect::<Vec<_>>(), HANG_TIMEOUT).await
+    }
+
     /// Returns the subset of `paths` that is not in the store.
     pub async fn missing<'a>(&self, paths: &[&'a PathInfo]) -> Result<Vec<&'a PathInfo>, String> {
         let mut arguments = vec!["--check-validity", "--print-invalid"];

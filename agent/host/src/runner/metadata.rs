@@ -25,6 +25,11 @@ pub struct VirtiofsShare {
 }
 
 impl Runner {
+    /// Returns whether the guest is a NixOS system with a service of this name.
+    pub fn has_service(&self, name: &str) -> bool {
+        self.path().join(SYSTEM).join(format!("etc/systemd/system/{name}.service")).symlink_metadata().is_ok()
+    }
+
     /// Returns the name of the hypervisor, unless the runner is a plain script.
     pub fn hypervisor(&self) -> Option<String> {
         self.text(HYPERVISOR).map(|name| name.trim().to_owned())

@@ -246,6 +246,34 @@ pub trait HostUnits: Send + Sync + 'static {
         async { Ok(AbsentRunners::new()) }
     }
 
+    /// Protects exactly these runners from garbage collection for the sake of snapshots.
+    ///
+    /// # Errors
+    /// Fails if the GC roots cannot be changed.
+    fn keep_snapshot_runners(&self, _: &BTreeSet<StorePath>) -> impl Future<Output = Result<(), NixError>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Stores the hashes of the runners that a snapshot may come to need.
+    ///
+    /// # Errors
+    /// Fails if they cannot be written.
+    fn remember_runners(&self, _: BTreeSet<StorePath>) -> impl Future<Output = std::io::Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Returns the packages that differ between two runners.
+    ///
+    /// # Errors
+    /// Fails if this host lacks one of them.
+    fn compare_runners(
+        &self,
+        _before: &StorePath,
+        _after: &StorePath,
+    ) -> impl Future<Output = Result<Vec<String>, NixError>> + Send {
+        async { Err(NixError::Absent) }
+    }
+
     /// Streams the archives of paths in a runner's closure, for another host.
     ///
     /// # Errors

@@ -25,6 +25,7 @@ const PREFETCH_ROOT: &str = "ahead_";
 const BOOTED_ROOT: &str = "booted_";
 const GUEST_ROOT: &str = "guest_";
 const TAKEOVER_ROOT: &str = "takeover_";
+const SNAPSHOT_ROOT: &str = "snapshot_";
 const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for the store to confirm a runner that is present.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -164,6 +165,23 @@ impl<N: NixStore> Runners<N> {
             }
         }
         Ok(absent)
+    }
+
+    /// Roots the runners of this host's snapshots, and releases all others that had such a root.
+    pub async fn keep_for_snapshots(&self, runners: &BTreeSet<StorePath>) -> Result<(), NixError> {
+        let needed: BTreeMap<_, _> =
+            runners.iter().map(|runner| (format!("{SNAPSHOT_ROOT}{}", hash_of(runner)), runner)).collect();
+        for root in self.nix.roots().await? {
+            if root.starts_with(SNAPSHOT_ROOT) && !needed.contains_key(&root) {
+                self.nix.remove_root(&root).await?;
+            }
+        }
+
+        // The root of a runner that is absent takes effect if the runner arrives.
+        for (root, runner) in needed {
+            self.nix.add_root(&root, runner).await?;
+        }
+        Ok(())
     }
 
     /// Returns those of `runners` that are not in the store, and forgets the fetches of all others.

@@ -19,6 +19,9 @@ use crate::volumes::{VolumeDir, VolumesError};
 const SNAPSHOT_PREFIX: &str = "blixard-snapshot@";
 /// Prefix of the unit that takes the base for that snapshot, while the guest still runs.
 const SNAPSHOT_BASE_PREFIX: &str = "blixard-snapshot-base@";
+/// The same two for a restore point, each with the time for which an update waits. Their jobs give up earlier.
+const POINT_BASE_UNIT: (&str, Duration) = ("blixard-restore-point-base@", Duration::from_secs(40));
+const POINT_UNIT: (&str, Duration) = ("blixard-restore-point@", Duration::from_secs(20));
 const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<N> Systemd<N> {
@@ -57,25 +60,24 @@ impl<N> Systemd<N> {
         run_dir::remove(&self.run_dir.vm_final_changes(&vm.instance)).map_err(file_error(&vm.instance.to_string()))
     }
 
-    /// Returns whether a guest has yet to stop for `runner`, which asks for a snapshot. Reads nothing on the volumes' disk.
-    fn stops_for_snapshot(&self, instance: &InstanceId, runner: &StorePath) -> bool {
+    /// Returns whether a guest has yet to stop for `runner`. Reads nothing on the volumes' disk.
+    fn stops_for_update(&self, instance: &InstanceId, runner: &StorePath) -> bool {
         let Ok(Some(installed)) = self.run_dir.vm(instance).read() else { return false };
         // A restore has locked the volumes, and replaces them before the snapshot.
         let is_restoring = self.run_dir.volume_replacement(instance).exists();
         let is_stopping = self.run_dir.vm_run(instance).stop().exists();
-        installed.unit.runner != *runner
-            && Runner::of(runner).snapshots_before_update()
-            && !is_restoring
-            && !is_stopping
+        installed.unit.runner != *runner && !is_restoring && !is_stopping
     }
 
-    /// Waits for room for the snapshot before an update, takes its base, and tells the launcher to record what changes
-    /// until the power-off. After any failure, that snapshot merely reads all data.
+    /// Takes the base of the snapshot before an update, and tells the launcher to record what changes until the power-off.
+    /// If the runner asks for that snapshot, this also waits for room. After any failure, the snapshot reads all data.
     pub(super) async fn snapshot_before_stop(&self, instance: &InstanceId, runner: &StorePath) {
-        if !self.stops_for_snapshot(instance, runner) {
+        if !self.stops_for_update(instance, runner) {
             return;
         }
-        if let Err(error) = self.run_volume_unit(format!("{SNAPSHOT_BASE_PREFIX}{instance}.service")).await {
+        if !Runner::of(runner).snapshots_before_update() {
+            self.take_restore_point(POINT_BASE_UNIT, instance).await;
+        } else if let Err(error) = self.run_volume_unit(format!("{SNAPSHOT_BASE_PREFIX}{instance}.service")).await {
             tracing::warn!(%instance, error = blixard_sys::error_chain(&error), "cannot take a snapshot before a stop");
         }
         let installed = self.run_dir.vm(instance).read().ok().flatten();
@@ -94,7 +96,7 @@ impl<N> Systemd<N> {
         self.with_volumes(create).await
     }
 
-    /// Takes a snapshot if the VM asks for one and its volumes were last used by another runner. Records the new runner.
+    /// Takes a snapshot or a restore point if the volumes were last used by another runner. Records the new runner.
     pub(super) async fn snapshot_before_update(&self, vm: &VmUnit) -> Result<(), UnitsError> {
         let name = vm.instance.to_string();
         let Some(note) = self.volumes.read_note(&name) else { return Ok(()) };
@@ -107,8 +109,21 @@ impl<N> Systemd<N> {
                 UnitsError::VolumeUnit { .. } => UnitsError::NoSnapshot { instance: vm.instance.clone() },
                 error => error,
             })?;
+        } else if note.runner.is_some() && !note.volumes.is_empty() {
+            self.take_restore_point(POINT_UNIT, &vm.instance).await;
         }
         self.record_runner(vm).await
+    }
+
+    /// Runs the unit of a restore point, which finds out whether the VM gets one. The update continues in any case.
+    async fn take_restore_point(&self, (prefix, timeout): (&str, Duration), instance: &InstanceId) {
+        match tokio::time::timeout(timeout, self.run_volume_unit(format!("{prefix}{instance}.service"))).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => {
+                tracing::warn!(%instance, error = blixard_sys::error_chain(&error), "cannot take a restore point");
+            }
+            Err(_) => tracing::warn!(%instance, "the update no longer waits for its restore point"),
+        }
     }
 
     /// Records the runner of a VM that is about to be stopped or updated, if no start has done so: an older release has

@@ -26,7 +26,7 @@ use crate::runner::Runner;
 use crate::runner::declared_volumes::{DeclaredVolume, find};
 use crate::volumes::VolumeDir;
 use crate::volumes::copy::{ImageFile, ReadableDisk};
-use crate::volumes::lock::PreemptibleLock;
+use crate::volumes::lock::{PreemptibleHolder, PreemptibleLock};
 use crate::volumes::progress::{VolumeProgress, VolumeStep};
 
 /// How long QEMU may take to exit after it has closed the exports that a copy reads.
@@ -111,7 +111,7 @@ impl View {
         let lock = if images.is_empty() {
             None
         } else {
-            Some(volumes.lock_preemptibly(instance).map_err(OperationError::from)?)
+            Some(volumes.lock_preemptibly(instance, PreemptibleHolder::Requested).map_err(OperationError::from)?)
         };
         let paths = images.iter().map(|image| directory.join(image));
         let mut original = Original {

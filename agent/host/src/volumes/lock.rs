@@ -40,25 +40,47 @@ impl Drop for PreemptibleLock {
     }
 }
 
+/// Who holds a preemptible lock.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PreemptibleHolder {
+    /// A test copy, or the snapshot before an update.
+    Requested,
+    /// A scheduled restore point, which also gives way to a test copy.
+    Schedule,
+}
+
 impl VolumeDir {
     /// Like [`Self::lock_instance`], until another operation calls [`Self::preempt`].
     ///
     /// # Errors
     /// `Busy`, `Note`.
-    pub fn lock_preemptibly(&self, instance: &InstanceId) -> Result<PreemptibleLock, VolumesError> {
+    pub fn lock_preemptibly(
+        &self,
+        instance: &InstanceId,
+        holder: PreemptibleHolder,
+    ) -> Result<PreemptibleLock, VolumesError> {
         let lock = self.lock_instance(instance)?;
-        let marker = self.preemption_marker(instance);
+        let marker = self.preemption_marker(instance, holder);
         File::create(&marker).map_err(|source| VolumesError::Note { path: marker.clone(), source })?;
         Ok(PreemptibleLock { marker, _lock: lock })
     }
 
     /// Asks the holder of a preemptible lock to drop it. Returns whether there is one that had not been asked yet.
     pub fn preempt(&self, instance: &InstanceId) -> bool {
-        fs::remove_file(self.preemption_marker(instance)).is_ok()
+        self.preempt_holder(instance, PreemptibleHolder::Requested)
+            | self.preempt_holder(instance, PreemptibleHolder::Schedule)
     }
 
-    fn preemption_marker(&self, instance: &InstanceId) -> PathBuf {
-        self.notes_path(&format!("{instance}.preemptible"))
+    /// Like [`Self::preempt`], for one kind of holder.
+    pub fn preempt_holder(&self, instance: &InstanceId, holder: PreemptibleHolder) -> bool {
+        fs::remove_file(self.preemption_marker(instance, holder)).is_ok()
+    }
+
+    fn preemption_marker(&self, instance: &InstanceId, holder: PreemptibleHolder) -> PathBuf {
+        self.notes_path(&match holder {
+            PreemptibleHolder::Requested => format!("{instance}.preemptible"),
+            PreemptibleHolder::Schedule => format!("{instance}.scheduled"),
+        })
     }
 
     /// Locks an instance's volumes, which need not exist yet.

@@ -138,6 +138,9 @@ pub struct IndexEntry {
     pub created_at: Timestamp,
     /// For a snapshot from before an update, the runner that had written its data.
     pub updated_from: Option<StorePath>,
+    /// Whether nobody has asked for the snapshot, so that a command uses it only by its name or time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_implicit: bool,
 }
 
 impl Note {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -23,6 +24,12 @@ impl VolumeDir {
     /// Returns the directory of this host's copy of an instance's volumes. Only root can enter it.
     pub fn standby_path(&self, instance: &InstanceId) -> PathBuf {
         self.locate(&instance.to_string(), &format!("{STANDBY}/{instance}"))
+    }
+
+    /// Returns the bytes allocated to the images of that copy, or `None` if they cannot be read.
+    pub fn standby_usage(&self, instance: &InstanceId) -> Option<u64> {
+        let images = blixard_sys::if_exists(std::fs::read_dir(self.standby_images(instance))).ok()?;
+        images.into_iter().flatten().map(|image| Some(image.ok()?.metadata().ok()?.blocks() * super::BLOCK)).sum()
     }
 
     /// Returns the directory with the images of that copy.

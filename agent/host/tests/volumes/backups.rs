@@ -231,7 +231,7 @@ fn repeated_failed_updates_keep_the_snapshot_of_the_last_good_runner() {
     host.operation().snapshot(Some("mine")).unwrap();
     let seen =
         [("a", "a"), ("b", "a"), ("c", "a"), ("d", "d")].map(|(ran, last_good)| update_from(&host, ran, last_good));
-    assert_eq!(seen, [("a", 2), ("a", 3), ("a", 3), ("d", 2)].map(|(text, count)| (text.to_owned(), count)));
+    assert_eq!(seen, [("a", 2), ("a", 3), ("a", 4), ("d", 5)].map(|(text, count)| (text.to_owned(), count)));
 }
 
 #[test]
@@ -246,4 +246,43 @@ fn a_snapshot_name_is_a_plain_unused_name() {
     host.operation().delete_snapshot("../db-0").unwrap_err();
     host.operation().delete_snapshot("v1.2_a-b").unwrap();
     assert_eq!(host.names(&host.operation().snapshots()), [""; 0]);
+}
+
+#[test]
+fn manual_and_scheduled_backups_do_not_displace_each_other() {
+    let (_dir, host) = new_host();
+    let back_up = |is_scheduled| {
+        host.is_scheduled.set(is_scheduled);
+        host.now.set(host.now.get() + crate::host::DAY_MS);
+        host.back_up("data", 2)
+    };
+    let made = [true, false, false, false, true, true].map(back_up);
+    assert_eq!(host.names(&host.store()), made[2..]);
+
+    let manual = [false, false, false].map(back_up);
+    assert_eq!(host.names(&host.store()), [&made[4..], &manual[1..]].concat());
+}
+
+#[test]
+fn a_frequent_schedule_also_keeps_the_first_backup_of_each_day() {
+    let (_dir, host) = new_host();
+    host.is_scheduled.set(true);
+    let start = host.now.get();
+    let made = [0, 1, 24, 25, 48, 49, 50, 51].map(|hour| {
+        host.now.set(start + hour * 3_600_000);
+        host.back_up("data", 2)
+    });
+    assert_eq!(host.names(&host.store()), [2, 4, 6, 7].map(|index| made[index].clone()));
+}
+
+#[test]
+fn a_late_retention_of_manual_backups_does_not_count_a_scheduled_one() {
+    let (_dir, host) = new_host();
+    let made = [false, true].map(|is_scheduled| {
+        host.is_scheduled.set(is_scheduled);
+        host.back_up("data", 0)
+    });
+    host.is_scheduled.set(false);
+    host.operation().apply_retention(&mut host.store(), std::num::NonZeroUsize::MIN).unwrap();
+    assert_eq!(host.names(&host.store()), made);
 }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use blixard_host::account::{AccountError, AccountIds};
 use blixard_host::backup::capture::final_changes::FinalChanges;
+use blixard_host::backup::catalog::RecordedRelease;
 use blixard_host::backup::create::BackupOptions;
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl, RunState};
@@ -23,7 +24,7 @@ use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_history::TargetKind;
 use blixard_host::volumes::progress::VolumeProgress;
-use blixard_model::types::{ClusterId, InstanceId, NodeName, Timestamp};
+use blixard_model::types::{ClusterId, InstanceId, NodeName, StorePath, Timestamp};
 
 pub const DAY_MS: u64 = 86_400_000;
 const PRODUCTION: &str = "11111111111111111111111111111111";
@@ -56,6 +57,11 @@ pub struct Host {
     pub is_pause_failing: Cell<bool>,
     pub is_home: Cell<bool>,
     pub account: RefCell<AccountIds>,
+    /// The releases that the cluster knows, by their runners.
+    pub releases: RefCell<BTreeMap<StorePath, RecordedRelease>>,
+    pub syncs: Cell<usize>,
+    pub sync_failure: Option<String>,
+    pub is_scheduled: Cell<bool>,
 }
 
 impl GuestControl for Host {
@@ -77,6 +83,15 @@ impl GuestControl for Host {
 
     fn is_member(&self, host: &NodeName) -> bool {
         *host == self.node || self.peers.contains(host)
+    }
+
+    fn release_of(&self, runner: &StorePath) -> RecordedRelease {
+        self.releases.borrow().get(runner).cloned().unwrap_or_default()
+    }
+
+    fn sync(&self) -> Result<(), String> {
+        self.syncs.set(self.syncs.get() + 1);
+        self.sync_failure.clone().map_or(Ok(()), Err)
     }
 
     fn set_paused(&self, paused: bool) -> Result<(), String> {
@@ -110,6 +125,10 @@ impl Host {
             is_pause_failing: Cell::new(false),
             is_home: Cell::new(false),
             account: RefCell::new(Self::owner()),
+            releases: RefCell::default(),
+            syncs: Cell::new(0),
+            sync_failure: None,
+            is_scheduled: Cell::new(false),
         }
     }
 
@@ -133,6 +152,7 @@ impl Host {
             target: self.configured.get(),
             is_target_damaged: self.is_target_damaged.get(),
             excluded: &self.excluded,
+            is_scheduled: self.is_scheduled.get(),
             encoding: self.encoding,
         }
     }

@@ -17,6 +17,7 @@ mod qemu;
 mod released;
 mod repository;
 mod restic;
+mod restore_points;
 mod restores;
 mod snapshots;
 mod truncated;

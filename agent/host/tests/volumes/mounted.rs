@@ -26,7 +26,7 @@ const MIB: usize = 1 << 20;
 /// A mounted file system, which is unmounted on drop.
 pub struct Mount(PathBuf);
 
-fn run(command: &mut Command) {
+pub fn run(command: &mut Command) {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
@@ -39,7 +39,7 @@ impl Mount {
     }
 
     /// Mounts the file system of type `kind` in the file `disk`, or returns what this machine lacks for that.
-    fn image(disk: &Path, kind: &str, path: &Path) -> Result<Self, &'static str> {
+    pub fn image(disk: &Path, kind: &str, path: &Path) -> Result<Self, &'static str> {
         fs::create_dir_all(path).unwrap();
         let output = Command::new("mount").args(["-o", "loop"]).arg(disk).arg(path).output().unwrap();
         if output.status.success() {

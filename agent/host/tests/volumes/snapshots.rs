@@ -22,7 +22,7 @@ use crate::pieces::{assemble, files_of, flip_a_bit, suffixes};
 use crate::qemu::Qemu;
 use crate::skip::report_skipped;
 
-fn host_without_reflinks() -> Option<(tempfile::TempDir, Host)> {
+pub fn host_without_reflinks() -> Option<(tempfile::TempDir, Host)> {
     let (dir, host) = new_host();
     if supports_reflinks(dir.path(), dir.path()) {
         report_skipped("snapshots without reflinks", "the temporary directory has reflinks");
@@ -104,7 +104,7 @@ fn the_snapshot_after_a_failed_read_inherits_no_damage_and_repairs_it() {
 }
 
 #[test]
-fn a_snapshot_before_an_update_builds_on_the_one_that_it_replaces() {
+fn a_snapshot_before_an_update_builds_on_the_previous_one_and_keeps_that() {
     let Some((_dir, host)) = host_without_reflinks() else { return };
     host.write("data.img", "data");
     host.fill("data.img", 0..4, 1);
@@ -115,7 +115,7 @@ fn a_snapshot_before_an_update_builds_on_the_one_that_it_replaces() {
         made.entry.metadata.unwrap().incremental.unwrap().stored_bytes
     });
     assert!(stored_bytes[0] > 4 << 20 && stored_bytes[1] == 0, "{stored_bytes:?}");
-    assert_eq!(host.names(&host.operation().snapshots()).len(), 1);
+    assert_eq!(host.names(&host.operation().snapshots()).len(), 2);
 }
 
 fn old_runner() -> StorePath {

@@ -2,6 +2,7 @@
 
 use super::{Command, ManifestOrigin};
 use crate::command::{DISK_REPORTS_SINCE, KEPT_FILES_SINCE, MANIFEST_PARTS_SINCE, RULES_SINCE};
+use crate::manifest::RESTORE_POINTS_SINCE;
 use crate::runner_history::RUNNER_HISTORY_SINCE;
 use crate::types::{Level, NodeId};
 use crate::{migration, network, replication};
@@ -84,6 +85,7 @@ impl Command {
             Self::DeleteSavedFiles { .. } => KEPT_FILES_SINCE,
             Self::ReportHold { .. } => RUNNER_HISTORY_SINCE,
             Self::ReportDisk { .. } => DISK_REPORTS_SINCE,
+            Self::RollBackToRelease { .. } => RESTORE_POINTS_SINCE,
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]

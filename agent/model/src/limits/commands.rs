@@ -61,6 +61,7 @@ pub fn check_command(command: &Command) -> Result<(), Excess> {
         Command::ListManifestParts { parts, .. } => MANIFEST_PARTS.check("the manifest", parts.len()),
         Command::PutManifestPart { bytes, .. } => MANIFEST_PART.check("a part of the manifest", bytes.len()),
         Command::PutVm { name, spec, .. } => check_vm(name, spec),
+        Command::RollBackToRelease { vm, release } => check_vm(vm, release),
         Command::ReportMigration { report: MigrationReport::Failed(failure), .. } => {
             MESSAGE.check("the error of a migration", failure.message().map_or(0, str::len))
         }

@@ -60,7 +60,7 @@ pub enum VmDifference {
     MinAvailable([usize; 2]),
     Timeouts,
     VolumeReplicas([u8; 2]),
-    /// Any other field of `volumes`.
+    /// Any other field of `volumes`, or `restorePoints`.
     VolumeSettings,
     MigrationSettings,
     PlacementRules,

@@ -12,7 +12,7 @@ use super::difference::changed;
 use super::json::{from_json, unique_keys};
 use super::{
     DiskLimits, InvalidField, MAX_LABEL_KEY_BYTES, MAX_REPLICAS, MAX_USE_BYTES, MAX_USES, ManifestError,
-    MigrationPolicy, PlacementRules, STORED_SIZING, UpdatePolicy, Violation, VmDifference, VolumePolicy,
+    MigrationPolicy, PlacementRules, RestorePoints, STORED_SIZING, UpdatePolicy, Violation, VmDifference, VolumePolicy,
 };
 use crate::format;
 use crate::types::{
@@ -130,6 +130,9 @@ pub struct VmSpec {
     /// for hosts that know the login's port, and that do not take a guest offline for a check that is new to it.
     #[serde(default, with = "format::since_12", skip_serializing_if = "format::is_default_in_json")]
     pub guest_module: bool,
+    /// See [`Self::restore_point_policy`].
+    #[serde(default, with = "format::since_12", skip_serializing_if = "format::is_default_in_json")]
+    pub restore_points: Option<RestorePoints>,
     /// Test-only text without effect. A level 1 fence counts as not supporting it.
     #[cfg(feature = "next-level")]
     #[serde(default, with = "format::since_13")]
@@ -191,6 +194,7 @@ impl VmSpec {
             router: false,
             root_volume: false,
             guest_module: false,
+            restore_points: None,
             #[cfg(feature = "next-level")]
             motto: None,
         }
@@ -334,7 +338,7 @@ impl VmSpec {
 
         if let Some(replicas) = changed(self.volumes.replicas, after.volumes.replicas) {
             differences.push(VmDifference::VolumeReplicas(replicas));
-        } else if self.volumes != after.volumes {
+        } else if self.volumes != after.volumes || self.restore_points != after.restore_points {
             differences.push(VmDifference::VolumeSettings);
         }
         if self.migration != after.migration {
@@ -382,6 +386,7 @@ impl VmSpec {
             placement: other.placement.clone(),
             disk_limits: other.disk_limits,
             router: other.router,
+            restore_points: other.restore_points,
             ..self.clone()
         }
     }

@@ -423,6 +423,10 @@ problems! {
     /// target. The next successful backup clears the notice.
     BackupFailed = "backup-failed", Notice, Alone, Fault, rule: BackupProblem;
 
+    /// The instance's host has skipped or dropped a [restore point](../manual/snapshots.md#restore-points), for the reason
+    /// in the message. The next point clears the notice.
+    RestorePointMissing = "restore-point-missing", Notice, Alone, Ignored;
+
     /// A verification, restore or prune has found damaged backups.
     /// [Repair them](../manual/backups.md#repair-a-restic-repository) as the hint says, and verify again.
     BackupDamaged = "backup-damaged", Error, Alone, Fault, rule: BackupProblem;

@@ -71,6 +71,15 @@ states! {
     }
 }
 
+states! {
+    /// What has made a backup or a snapshot.
+    BackupTrigger {
+        Manual => "manual",
+        Schedule => "schedule",
+        Update => "update",
+    }
+}
+
 impl VolumeOperation {
     /// Returns whether the operation works on a backup target, as opposed to the host's snapshots.
     pub fn uses_target(self) -> bool {
@@ -185,6 +194,10 @@ impl VolumeJob {
         self.operation().is_some_and(VolumeOperation::is_listing)
     }
 
+    pub fn is_scheduled_point(&self) -> bool {
+        self.operation() == Some(VolumeOperation::Snapshot) && self.spec.as_ref().is_some_and(|spec| spec.scheduled)
+    }
+
     /// Returns whether the job is among the `earlier` ones, and has since processed data or begun another step.
     pub fn has_advanced(&self, earlier: &[Self]) -> bool {
         let before = earlier.iter().find(|job| job.id == self.id).and_then(|job| job.progress.as_ref());
@@ -201,6 +214,7 @@ impl VolumeJob {
     pub fn title(&self) -> String {
         let spec = self.spec.clone().unwrap_or_default();
         let noun = match spec.operation() {
+            _ if self.is_scheduled_point() => "restore point",
             Some(VolumeOperation::Rehearse) => "rehearsal",
             Some(VolumeOperation::BootBackup) => "boot test of a backup",
             Some(operation) if operation.is_interactive() => "test copy",

@@ -18,12 +18,14 @@ const OPEN_DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::RDONLY).union(OFl
 
 #[derive(Debug, thiserror::Error)]
 pub enum ExtractError {
-    #[error("cannot read the files from the guest")]
+    #[error("cannot read the files of the source")]
     Read(#[source] io::Error),
     #[error("the guest has sent {}, which was not requested", word(.0))]
     Unexpected(PathBuf),
     #[error("several files match, but {} was not a directory", word(.0))]
     NoDirectory(PathBuf),
+    #[error("{} is a directory\nhint: add -r", word(.0))]
+    NotRecursive(PathBuf),
     #[error("cannot write {}", word(path))]
     Write { path: PathBuf, source: io::Error },
 }

@@ -40,16 +40,21 @@ pub struct CopyLogin {
 impl SshSession<'_> {
     /// Runs `program`, which is ssh or scp, with the options of this login followed by `arguments`.
     pub async fn run(&self, client: Client, program: &'static str, arguments: &[String]) -> CliResult {
-        self.run_into(client, program, arguments, Stdio::inherit()).await
+        self.run_with(client, program, arguments, [Stdio::inherit(), Stdio::inherit()]).await
     }
 
-    /// Like [`Self::run`], with this standard output.
-    pub async fn run_into(
+    /// Runs a shell command in the guest, without a terminal.
+    pub async fn run_command(&self, client: Client, command: &str, input: Stdio, output: Stdio) -> CliResult {
+        let arguments = ["-T", "-l", self.user, "--", self.instance, command].map(str::to_owned);
+        self.run_with(client, "ssh", &arguments, [input, output]).await
+    }
+
+    async fn run_with(
         &self,
         mut client: Client,
         program: &'static str,
         arguments: &[String],
-        output: Stdio,
+        [input, output]: [Stdio; 2],
     ) -> CliResult {
         let failed = |source| CliError::Ssh { program, source };
         let proxy_command = self.proxy_command().map_err(failed)?;
@@ -61,7 +66,8 @@ impl SshSession<'_> {
         };
 
         let mut command = self.command(program, &proxy_command, key_file.as_ref());
-        let mut running = command.args(arguments).stdout(output).kill_on_drop(true).spawn().map_err(failed)?;
+        let mut running =
+            command.args(arguments).stdin(input).stdout(output).kill_on_drop(true).spawn().map_err(failed)?;
         // The reader of a pipe sees its end only once this process has closed it too.
         drop(command);
 

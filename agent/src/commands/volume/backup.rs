@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use blixard_daemon::history::choice::When;
 use blixard_daemon::volume_jobs::JobId;
 use blixard_model::types::NodeName;
 use blixard_proto::api as proto;
@@ -15,6 +16,7 @@ use serde_json::json;
 
 use super::request::{Access, Place, TargetArgs, VolumeJobRequest, Wait, failure, print_outcome, stale_status};
 use crate::commands::trial::test;
+use crate::commands::when;
 use crate::error::CliResult;
 use crate::options::{WaitByDefault, WriteOptions};
 use crate::output::text::current_style;
@@ -32,6 +34,9 @@ pub struct VolumeBackupArgs {
     /// Number of backups to keep for each instance [default: the host's setting; with --to, all]
     #[arg(long, value_name = "N")]
     keep: Option<NonZeroU32>,
+    /// Count the backup as a scheduled one, which manual backups never displace
+    #[arg(long)]
+    scheduled: bool,
     /// Report a problem in `blixard status` whenever the last backup is older than this; 0 turns it off
     #[arg(long, value_name = "TIME", value_parser = duration, requires = "directory")]
     next_within: Option<Duration>,
@@ -67,9 +72,9 @@ pub struct VerifyArgs {
     /// Verify the backups in this directory, in this process
     #[arg(long = "from", value_name = "DIR")]
     pub directory: Option<PathBuf>,
-    /// Verify only the backup with this name
-    #[arg(long, value_name = "NAME")]
-    at: Option<String>,
+    /// Verify only the backup with this name, or the latest one until this time
+    #[arg(long, value_name = "WHEN", value_parser = when::parse)]
+    at: Option<When>,
     /// Verify only the latest backup
     #[arg(long, conflicts_with = "at")]
     latest: bool,
@@ -115,6 +120,7 @@ pub async fn back_up(args: &VolumeBackupArgs) -> CliResult {
     for VolumeJobRequest { spec, .. } in &mut requests {
         spec.keep = args.keep.map_or(0, NonZeroU32::get);
         spec.allow_unmounted = args.allow_unmounted;
+        spec.scheduled = args.scheduled;
     }
 
     let count = requests.len();
@@ -185,7 +191,7 @@ pub async fn verify(args: &VerifyArgs) -> CliResult {
         requests.extend(place.requests_for_backups(VolumeOperation::Verify, name, Access::Original, options).await?);
     }
     for VolumeJobRequest { spec, .. } in &mut requests {
-        spec.name = args.at.clone().unwrap_or_default();
+        when::select(spec, args.at.as_ref());
         spec.latest_only = args.latest;
     }
 

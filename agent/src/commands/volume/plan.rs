@@ -17,13 +17,25 @@ impl Place {
     /// as "restore db".
     pub async fn replace(
         &self,
+        requests: Vec<VolumeJobRequest>,
+        what: &str,
+        confirm: ConfirmOptions,
+        wait: WaitByDefault,
+        options: &WriteOptions,
+    ) -> CliResult {
+        self.replace_as_part_of(OperationPlan::default(), requests, what, confirm, wait, options).await
+    }
+
+    /// Like [`Self::replace`], for an operation that also does what `plan` says.
+    pub async fn replace_as_part_of(
+        &self,
+        mut plan: OperationPlan,
         mut requests: Vec<VolumeJobRequest>,
         what: &str,
         confirm: ConfirmOptions,
         wait: WaitByDefault,
         options: &WriteOptions,
     ) -> CliResult {
-        let mut plan = OperationPlan::default();
         for request in &mut requests {
             let planning =
                 VolumeJobRequest { host: request.host.clone(), id: JobId::random(), spec: planning(&request.spec) };
@@ -34,7 +46,9 @@ impl Place {
             }
             add_step(&mut plan, &request.host, &request.spec, &planned);
             if let Some(backup) = planned.backups.pop() {
+                // If that one is removed meanwhile, the job must fail instead of taking another.
                 request.spec.name = backup.name;
+                request.spec.until = 0;
             }
         }
         if !confirm.confirm_plan(what, &plan, options.output).await? {

@@ -55,6 +55,9 @@ pub enum Place {
     Units(Option<NodeName>, String),
 }
 
+/// The place of jobs that use no backup target.
+pub const OWN_HOSTS: Place = Place::Units(None, String::new());
+
 /// A job that is yet to be run or started.
 pub struct VolumeJobRequest {
     pub host: String,
@@ -62,12 +65,25 @@ pub struct VolumeJobRequest {
     pub spec: proto::VolumeJobSpec,
 }
 
+/// Makes each job wait for the others, so that all replicas of a VM are rolled back or none.
+pub fn join_as_peers(requests: &mut [VolumeJobRequest]) {
+    let reference = |request: &VolumeJobRequest| proto::VolumeJobRef {
+        host: request.host.clone(),
+        id: request.id.as_str().to_owned(),
+        wait_ms: 0,
+    };
+    let all: Vec<_> = requests.iter().map(reference).collect();
+    for request in requests {
+        request.spec.peers = all.iter().filter(|peer| peer.id != request.id.as_str()).cloned().collect();
+    }
+}
+
 impl TargetArgs {
     pub fn place(&self, directory: Option<&Path>, next_within: Option<Duration>) -> Result<Place, CliError> {
         let Some(directory) = directory else {
             return Ok(Place::Units(self.on.clone(), self.target.clone().unwrap_or_default()));
         };
-        let local = LocalOptions { directory: Some(directory.to_owned()), next_within, update: None };
+        let local = LocalOptions { directory: Some(directory.to_owned()), next_within, ..LocalOptions::default() };
         Ok(Place::Here(Box::new(Config::load(&self.config).map_err(CliError::Config)?), local))
     }
 }

@@ -2,11 +2,13 @@
 
 use std::path::PathBuf;
 
+use blixard_daemon::history::choice::When;
 use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
 use super::copy_as::CopyAsArgs;
 use super::request::TargetArgs;
+use crate::commands::when;
 use crate::confirm::ConfirmOptions;
 use crate::error::CliResult;
 use crate::options::{WaitByDefault, WriteOptions};
@@ -19,9 +21,9 @@ pub struct VolumeRestoreArgs {
     /// Restore from this directory, in this process, on the host that has the volumes
     #[arg(long = "from", value_name = "DIR")]
     pub directory: Option<PathBuf>,
-    /// Name of the backup, as shown by `blixard volume backups` [default: the latest]
-    #[arg(long, value_name = "NAME")]
-    at: Option<String>,
+    /// Name of the backup, or a time such as yesterday for the latest one until then [default: the latest]
+    #[arg(long, value_name = "WHEN", value_parser = when::parse)]
+    at: Option<When>,
     /// Restart the instance with the restored volumes, or start it if it is stopped or its host is dead
     #[arg(long)]
     restart: bool,
@@ -41,7 +43,7 @@ pub async fn restore(args: &VolumeRestoreArgs) -> CliResult {
     let VolumeRestoreArgs { name, directory, at, restart, copy, wait, target, confirm, options } = args;
     let place = target.place(directory.as_deref(), None)?;
     let mut request = copy.request(&place, VolumeOperation::Restore, name, options).await?;
-    request.spec.name = at.clone().unwrap_or_default();
+    when::select(&mut request.spec, at.as_ref());
     request.spec.restart = *restart;
     let what = copy.describe(name).unwrap_or_else(|| format!("restore {name}"));
     place.replace(vec![request], &what, *confirm, *wait, options).await

@@ -1,13 +1,14 @@
 //! `blixard volume snapshot`, `snapshots`, `rollback` and `delete-snapshot`, and `blixard vm rollback --volumes`.
 
+use blixard_daemon::history::choice::When;
 use blixard_model::types::{NodeName, VmName};
-use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
 use clap::Args;
 
 use super::backup::print_listing;
 use super::copy_as::CopyAsArgs;
-use super::request::{Access, Place, VolumeJobRequest};
+use super::request::{Access, OWN_HOSTS, Place, VolumeJobRequest, join_as_peers};
+use crate::commands::when;
 use crate::confirm::ConfirmOptions;
 use crate::error::{CliError, CliResult};
 use crate::options::{WaitByDefault, WriteOptions};
@@ -40,12 +41,12 @@ pub struct SnapshotArgs {
 pub struct RollbackArgs {
     /// Name of a VM or an instance, such as db or db-0
     name: String,
-    /// Name of the snapshot [default: the latest]
+    /// Name of the snapshot [default: the latest that is not an automatic restore point]
     #[arg(group = "which")]
     snapshot: Option<String>,
-    /// Name of the snapshot, as for `blixard volume restore`
-    #[arg(long, value_name = "NAME", group = "which")]
-    at: Option<String>,
+    /// Name of the snapshot, or a time such as 13:00 for the latest one until then
+    #[arg(long, value_name = "WHEN", group = "which", value_parser = when::parse)]
+    at: Option<When>,
     /// Restart the instance with the snapshot's volumes, or start it if it is stopped
     #[arg(long)]
     restart: bool,
@@ -68,8 +69,6 @@ pub struct DeleteSnapshotArgs {
     #[command(flatten)]
     wait: WaitByDefault,
 }
-
-const OWN_HOSTS: Place = Place::Units(None, String::new());
 
 impl InstanceArgs {
     /// Snapshots remain on a host after the volumes are gone.
@@ -107,7 +106,8 @@ pub async fn delete(args: &DeleteSnapshotArgs) -> CliResult {
 
 pub async fn roll_back(args: &RollbackArgs) -> CliResult {
     let mut request = args.copy.request(&OWN_HOSTS, VolumeOperation::Rollback, &args.name, &args.options).await?;
-    request.spec.name = args.snapshot.as_ref().or(args.at.as_ref()).cloned().unwrap_or_default();
+    let named = args.snapshot.clone().map(|text| When { text, until: None });
+    when::select(&mut request.spec, named.as_ref().or(args.at.as_ref()));
     request.spec.restart = args.restart;
     let what = args.copy.describe(&args.name).unwrap_or_else(|| format!("roll back the volumes of {}", args.name));
     OWN_HOSTS.replace(vec![request], &what, args.confirm, args.wait, &args.options).await
@@ -121,15 +121,7 @@ pub async fn undo_update(
     options: &WriteOptions,
 ) -> CliResult {
     let mut requests = OWN_HOSTS.requests(VolumeOperation::UndoUpdate, &[vm.to_string()], options).await?;
-    let reference = |request: &VolumeJobRequest| proto::VolumeJobRef {
-        host: request.host.clone(),
-        id: request.id.as_str().to_owned(),
-        wait_ms: 0,
-    };
-    let all: Vec<_> = requests.iter().map(reference).collect();
-    for request in &mut requests {
-        request.spec.peers = all.iter().filter(|peer| peer.id != request.id.as_str()).cloned().collect();
-    }
+    join_as_peers(&mut requests);
     let what = format!("roll back {vm} with its volumes");
     OWN_HOSTS.replace(requests, &what, confirm, wait, options).await
 }

@@ -63,7 +63,13 @@ fn overview(instance: &proto::Instance, style: Style) -> String {
 /// Describes how an instance is checked, fails over, migrates and is rehearsed, and the outcome of its last migration.
 fn mobility(explained: &proto::Explained, instance: &proto::Instance) -> String {
     let mut text = String::new();
-    for line in [&explained.readiness, &explained.failover, &explained.migration, &explained.rehearsal] {
+    for line in [
+        &explained.readiness,
+        &explained.failover,
+        &explained.migration,
+        &explained.rehearsal,
+        &explained.restore_points,
+    ] {
         if !line.is_empty() {
             let _ = writeln!(text, "  {}", escape(line));
         }

@@ -205,7 +205,12 @@ impl VolumeJobRun {
     pub(super) fn verify(&self) -> Result<JobOutcome, JobError> {
         let target = self.target()?;
         let unnamed = if self.spec.latest_only { BackupSelection::Latest } else { BackupSelection::All };
-        let verdicts = target.operation.verify(&*target.store, self.name().map_or(unnamed, BackupSelection::Named))?;
+        let catalog = if self.spec.until == 0 { None } else { Some(target.store.catalog(&self.progress)?) };
+        let name = match &catalog {
+            Some(catalog) => Some(self.choose(&target.operation, catalog)?.name),
+            None => self.name(),
+        };
+        let verdicts = target.operation.verify(&*target.store, name.map_or(unnamed, BackupSelection::Named))?;
         let old = verdicts
             .iter()
             .filter(|(entry, _)| entry.readable().is_ok_and(|backup| backup.metadata.sequence == 0))

@@ -4,9 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use blixard_daemon::config::Config;
-use blixard_host::backup::catalog::{BackupMetadata, CatalogEntry};
+use blixard_daemon::history;
+use blixard_host::backup::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry};
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::guest::{GuestControl as _, RunState};
+use blixard_host::backup::operation::Operation;
 use blixard_host::backup::verify::BackupVerdict;
 use blixard_host::run_dir::{self, InstalledVm};
 use blixard_host::runner::Runner;
@@ -14,7 +16,7 @@ use blixard_host::shared_storage::SharedStorage;
 use blixard_host::shell::word;
 use blixard_model::types::StorePath;
 use blixard_proto::api as proto;
-use blixard_proto::state::VolumeOperation;
+use blixard_proto::state::{BackupTrigger, VolumeOperation};
 
 use super::backups::{OpenTarget, partial_warning};
 use super::{BRIEF_WAIT, JobError, JobOutcome, VolumeJobRun};
@@ -39,6 +41,9 @@ pub fn is_configured(config: &Config, directory: &Path) -> bool {
 impl VolumeJobRun {
     pub(super) fn perform(&self) -> Result<JobOutcome, JobError> {
         let kind = self.spec.operation().ok_or(JobError::Unsupported)?;
+        if let Some(occasion) = self.local.point {
+            return self.take_restore_point(occasion);
+        }
         if matches!(kind, VolumeOperation::Backup | VolumeOperation::Snapshot)
             && let Ok(Some(installed)) = run_dir::read::<InstalledVm>(&self.run_dir.vm(&self.instance))
         {
@@ -70,6 +75,7 @@ impl VolumeJobRun {
             VolumeOperation::PlanRestoreCopy => self.plan_restore_copy(),
             VolumeOperation::Reseed => self.reseed(),
             VolumeOperation::PlanReseed => self.plan_reseed(),
+            VolumeOperation::Rollback if self.spec.with_release => self.roll_back_with_release(),
             VolumeOperation::Rollback => self.restore(&self.rollback_source()?.0, "snapshot"),
             VolumeOperation::PlanRollback => self.plan_rollback(),
             VolumeOperation::UndoUpdate => self.undo_update(),
@@ -106,6 +112,19 @@ impl VolumeJobRun {
     /// Returns the name of the requested backup or snapshot.
     pub(super) fn name(&self) -> Option<&str> {
         Some(self.spec.name.as_str()).filter(|name| !name.is_empty())
+    }
+
+    /// Returns the backup or snapshot with the requested name, or else the latest up to the requested time, if any.
+    pub(super) fn choose<'c>(&self, operation: &Operation<'_>, catalog: &'c Catalog) -> Result<Backup<'c>, JobError> {
+        let until = self.spec.until;
+        if until == 0 || catalog.get(&self.spec.name).is_some() {
+            return Ok(operation.choose(catalog, self.name())?);
+        }
+        let earlier = catalog.filtered(|metadata| (1..=until).contains(&metadata.created_at.0));
+        if earlier.entries().is_empty() {
+            return Err(JobError::NoneUntil { location: catalog.location.clone(), until });
+        }
+        Ok(operation.choose(catalog, Some(operation.choose(&earlier, None)?.name))?)
     }
 
     /// Returns the runner that a rollback of the VM would give the instance.
@@ -167,6 +186,9 @@ impl VolumeJobRun {
                 backup.host = metadata.node.to_string();
                 backup.created_at = metadata.created_at.0;
                 backup.volumes = describe_volumes(metadata);
+                backup.trigger = trigger_of(metadata, operation).map_or_default(|trigger| trigger.to_string());
+                backup.is_restore_point = metadata.is_implicit();
+                backup.release = metadata.release.as_ref().map(history::recorded);
                 if let Some(cluster) = metadata.other_cluster(operation.cluster) {
                     backup.other_cluster = cluster.to_string();
                 }
@@ -182,6 +204,17 @@ impl VolumeJobRun {
         }
         backups
     }
+}
+
+/// Returns what has made a backup or a snapshot of `operation`, if that is known.
+fn trigger_of(metadata: &BackupMetadata, operation: &Operation<'_>) -> Option<BackupTrigger> {
+    let is_snapshot = operation.cluster.is_none();
+    let is_scheduled = if is_snapshot { metadata.is_scheduled_point() } else { metadata.scheduled? };
+    Some(match is_scheduled {
+        true => BackupTrigger::Schedule,
+        false if metadata.is_automatic() => BackupTrigger::Update,
+        false => BackupTrigger::Manual,
+    })
 }
 
 /// Returns the volumes of a backup as the API reports them.

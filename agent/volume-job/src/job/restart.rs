@@ -9,12 +9,13 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use blixard_daemon::history::spec_of;
 use blixard_host::backup::restore::StagedRestore;
 use blixard_host::run_dir;
 use blixard_host::volumes::progress::VolumeStep;
 use blixard_model::types::{InstanceId, StorePath, VmName};
 use blixard_proto::api as proto;
-use blixard_proto::state::InstanceState;
+use blixard_proto::state::{InstanceState, RolloutPhase};
 use blixard_sys::ErrorText;
 
 use super::{JobError, JobOutcome, POLL_INTERVAL, VolumeJobRun};
@@ -76,12 +77,16 @@ impl VolumeJobRun {
         self.progress.begin(VolumeStep::Restarting, 0);
         self.recorder.publish_progress()?;
         self.request_restart(runner)?;
-        self.wait_for_replacement(runner.is_none())
+        self.wait_for_replacement(runner)
     }
 
     /// Rolls the VM back if there is a `runner` to return to. Otherwise restarts the instance once the disruption budget
     /// allows it: another job may be restarting another replica.
     fn request_restart(&self, runner: Option<&StorePath>) -> Result<(), JobError> {
+        if self.spec.with_release {
+            let release = self.recorder.record().release.clone();
+            return Ok(self.cluster.roll_back_to(&self.instance, release)?);
+        }
         if runner.is_some() {
             return Ok(self.cluster.roll_back(&self.instance)?);
         }
@@ -112,30 +117,44 @@ impl VolumeJobRun {
         Ok(self.volumes.has_sealed(&self.instance))
     }
 
-    fn wait_for_replacement(&self, suits_any_runner: bool) -> Result<(), JobError> {
+    /// Waits until the staged volumes are in place. They wait for a start with `runner`, if there is one.
+    fn wait_for_replacement(&self, runner: Option<&StorePath>) -> Result<(), JobError> {
         let name = self.instance.to_string();
+        // A stopped VM that has returned to a release starts with that release.
+        let suits_any_start = runner.is_none() || self.spec.with_release;
         let mut last_progress = LastProgress { at: Instant::now(), jobs: Vec::new() };
+        let mut has_restarted = false;
+
         while self.is_staged()? && self.run_dir.volume_replacement(&self.instance).exists() {
             if last_progress.at.elapsed() > RESTART_TIMEOUT {
                 return Err(JobError::NotRestarted(self.instance.clone()));
             }
 
-            let status = self.cluster.status();
+            let Ok(status) = self.cluster.status() else {
+                thread::sleep(POLL_INTERVAL);
+                continue;
+            };
+            let shown = status.instances.iter().find(|shown| shown.name == name);
             // If the VM was stopped or removed meanwhile, no start is coming.
-            let is_idle = status.as_ref().is_ok_and(|status| {
-                let shown = status.instances.iter().find(|shown| shown.name == name);
-                shown.is_none_or(|shown| shown.node.is_empty() && shown.state() == Some(InstanceState::Stopped))
-            });
-            if let Ok(status) = status {
-                last_progress.observe(&self.instance.vm, status.volume_jobs);
+            let is_idle =
+                shown.is_none_or(|shown| shown.node.is_empty() && shown.state() == Some(InstanceState::Stopped));
+            if let Some(runner) = runner {
+                // The marker would keep the runner of a later deployment from starting.
+                if self.target_runner(&status).is_some_and(|target| target != *runner) {
+                    return Err(JobError::Superseded(self.instance.clone()));
+                }
+                if !has_restarted && shown.is_some_and(|shown| self.keeps_running(shown, runner)) {
+                    has_restarted = self.try_restart()?;
+                }
             }
+            last_progress.observe(&self.instance.vm, status.volume_jobs);
 
             // A drain may have moved the instance to its standby, where it has started with the previous volumes.
             if let Err(error @ JobError::Moved { .. }) = self.ensure_not_moved() {
                 return Err(error);
             }
 
-            if is_idle && suits_any_runner {
+            if is_idle && suits_any_start {
                 self.replace_stopped()?;
                 self.ensure_not_moved()?;
             } else if is_idle {
@@ -146,6 +165,44 @@ impl VolumeJobRun {
         }
 
         if self.is_replaced() { Ok(()) } else { Err(JobError::NotReplaced(self.instance.clone())) }
+    }
+
+    /// Returns the runner that the instance has once its VM's update or rollback is complete, if the cluster says.
+    fn target_runner(&self, status: &proto::StatusReply) -> Option<StorePath> {
+        if self.is_rolled_back(status) {
+            return self.rollback_runner().ok()?;
+        }
+        let declared = spec_of(self.cluster.releases(&self.instance, None).ok()?.releases.last()?)?;
+        declared.runners.get(usize::from(self.instance.replica)).cloned()
+    }
+
+    /// Returns whether the VM is being rolled back, or has been.
+    pub(super) fn is_rolled_back(&self, status: &proto::StatusReply) -> bool {
+        let rollout = status.rollouts.iter().find(|rollout| rollout.vm == self.instance.vm.as_str());
+        rollout.is_some_and(|rollout| {
+            matches!(rollout.state(), Some(RolloutPhase::RollingBack | RolloutPhase::RolledBack))
+        })
+    }
+
+    /// Returns whether the return to a release does not restart the instance, because its guest runs from `runner`
+    /// already, or from an equivalent one.
+    fn keeps_running(&self, shown: &proto::Instance, runner: &StorePath) -> bool {
+        let runs_it = shown.runner == runner.as_str() && self.has_data_of(runner);
+        self.spec.with_release && !shown.node.is_empty() && (runs_it || shown.next_runner == runner.as_str())
+    }
+
+    /// Requests a restart, and returns whether the cluster has accepted that. Most refusals pass by themselves.
+    fn try_restart(&self) -> Result<bool, JobError> {
+        // The agent may have exchanged the volumes since the status was read.
+        if !self.is_staged()? {
+            return Ok(false);
+        }
+        match self.cluster.restart(&self.instance) {
+            Err(error) if error.refusal_code() == Some("would-stay-down") => {
+                Err(JobError::WouldStayDown(self.instance.clone()))
+            }
+            requested => Ok(requested.is_ok()),
+        }
     }
 
     /// Starts the instance if it is stopped, on the host of `at`, and waits for it. Returns a warning.
@@ -191,10 +248,12 @@ impl VolumeJobRun {
             return self.conclude_killed();
         };
         // The restart may not have been requested yet. A request that is refused because it has does no harm.
-        if self.is_staged()? {
-            _ = self.request_restart(runner.as_ref());
-        }
-        let replaced = self.wait_for_replacement(runner.is_none());
+        let requested = if self.is_staged()? { self.request_restart(runner.as_ref()) } else { Ok(()) };
+        let replaced = match requested {
+            // Only the return to a release can be repeated, so its refusal is a real one.
+            Err(error) if self.spec.with_release => Err(error),
+            _ => self.wait_for_replacement(runner.as_ref()),
+        };
         self.discard_replacement().and(replaced)?;
         self.release_restored_copy()?;
         let message = format!("the volumes of {} were replaced; the previous ones were set aside", self.instance);

@@ -15,9 +15,7 @@ use blixard_host::runner::Runner;
 use blixard_host::volumes::progress::VolumeStep;
 use blixard_model::types::{InstanceId, StorePath};
 use blixard_proto::api as proto;
-use blixard_proto::state::{
-    InstanceState, JobState, Label as _, LeaseState, RolloutPhase, VolumeOperation, VolumeState, copy_date,
-};
+use blixard_proto::state::{InstanceState, JobState, Label as _, LeaseState, VolumeOperation, VolumeState, copy_date};
 
 use super::backups::{OpenTarget, partial_warning};
 use super::restart::StartAt;
@@ -36,7 +34,7 @@ impl VolumeJobRun {
         // With `--as`, the job's instance is not the one whose history is remembered.
         let target = OpenTarget { store, operation: Operation { instance: &self.source, ..operation } };
         let mut warnings = self.warn_of_backups_elsewhere(&target, catalog.entries())?;
-        let chosen = target.operation.choose(&catalog, self.name())?;
+        let chosen = self.choose(&target.operation, &catalog)?;
         self.ensure_common_image(chosen, role)?;
 
         if self.name().is_none()
@@ -85,7 +83,7 @@ impl VolumeJobRun {
     pub(super) fn restore(&self, target: &OpenTarget<'_>, noun: &str) -> Result<JobOutcome, JobError> {
         let role = self.checked_role()?;
         let catalog = target.store.catalog(&self.progress)?;
-        let backup = target.operation.choose(&catalog, self.name())?;
+        let backup = self.choose(&target.operation, &catalog)?;
         self.ensure_common_image(backup, role)?;
         let staged = self.stage(target, backup, role)?;
         // The cluster may have changed during the copy.
@@ -170,7 +168,15 @@ impl VolumeJobRun {
         if self.has_data_of(runner) {
             return self.ensure_not_rolled_back(catalog, runner).map(|()| None);
         }
-        snapshot_for(catalog, runner).map(Some).ok_or_else(|| JobError::NoSnapshot(self.instance.clone()))
+        self.last_data_of(catalog, runner).map(Some)
+    }
+
+    /// Returns the snapshot from before the last update that has replaced `runner`.
+    fn last_data_of<'a>(&self, catalog: &'a Catalog, runner: &StorePath) -> Result<Backup<'a>, JobError> {
+        // A later snapshot shows that the runner has run again since, and that its last update got no restore point.
+        let latest = catalog.backups().rfind(|snapshot| snapshot.metadata.runner.as_ref() == Some(runner));
+        let snapshot = snapshot_for(catalog, runner).filter(|snapshot| Some(*snapshot) == latest);
+        snapshot.ok_or_else(|| JobError::NoSnapshot(self.instance.clone()))
     }
 
     /// Returns the instance to the snapshot from before its update, while its VM is rolled back.
@@ -184,7 +190,7 @@ impl VolumeJobRun {
 
         let (target, _) = self.undo_source(&runner)?;
         let catalog = target.store.catalog(&self.progress)?;
-        let snapshot = snapshot_for(&catalog, &runner).ok_or_else(|| JobError::NoSnapshot(self.instance.clone()))?;
+        let snapshot = self.last_data_of(&catalog, &runner)?;
         let mut staged = self.stage(&target, snapshot, RestoreRole::Own)?;
         self.replace_at_restart(&staged, Some(&runner))?;
         staged.warnings.extend(self.start(StartAt::ItsHost)?);
@@ -238,11 +244,7 @@ impl VolumeJobRun {
         let Some(snapshot) = snapshot_for(catalog, runner).filter(|snapshot| Some(*snapshot) != latest) else {
             return Ok(());
         };
-        let is_rollback = |rollout: &proto::Rollout| {
-            rollout.vm == self.instance.vm.as_str()
-                && matches!(rollout.state(), Some(RolloutPhase::RollingBack | RolloutPhase::RolledBack))
-        };
-        if self.cluster.status()?.rollouts.iter().any(is_rollback) {
+        if self.is_rolled_back(&self.cluster.status()?) {
             return Err(JobError::RolledBackWithoutVolumes {
                 instance: self.instance.clone(),
                 snapshot: snapshot.name.to_owned(),
@@ -251,7 +253,12 @@ impl VolumeJobRun {
         Ok(())
     }
 
-    fn stage(&self, target: &OpenTarget<'_>, backup: Backup<'_>, role: RestoreRole) -> Result<StagedRestore, JobError> {
+    pub(super) fn stage(
+        &self,
+        target: &OpenTarget<'_>,
+        backup: Backup<'_>,
+        role: RestoreRole,
+    ) -> Result<StagedRestore, JobError> {
         let owner = AccountIds::lookup(&self.config.vm_account(), None)?;
         let runner = self.cluster.instance(&self.instance)?.map(|shown| Runner::new(shown.runner));
         let mut staged = target.operation.stage(&*target.store, backup, role, &owner)?;

@@ -28,7 +28,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What a start, stop or move of the instance changes on this host.
 #[derive(PartialEq, Eq)]
-struct Presence {
+pub(super) struct Presence {
     state: RunState,
     /// That of the hypervisor. The unit may have other processes for a while after its exit.
     pid: Option<u32>,
@@ -63,7 +63,7 @@ impl VolumeJobRun {
         !shown.volumes_host.is_empty() && shown.volumes_host != self.config.name().as_str()
     }
 
-    fn presence(&self) -> Presence {
+    pub(super) fn presence(&self) -> Presence {
         let run = run_dir::read::<RunRecord>(&self.run_dir.vm_run(&self.instance).run()).ok().flatten();
         let images = self.volumes.images(&self.instance.to_string()).ok().flatten();
         let processes = processes_of(&self.instance);
@@ -77,7 +77,7 @@ impl VolumeJobRun {
     }
 
     /// Returns whether a start, stop or move explains the failure of an attempt.
-    fn is_interrupted(&self, error: &JobError, before: &Presence) -> bool {
+    pub(super) fn is_interrupted(&self, error: &JobError, before: &Presence) -> bool {
         match error {
             // A stopped VM may have run and stopped again.
             JobError::Operation(OperationError::Changed) => return true,

@@ -7,15 +7,19 @@ use blixard_host::backup::operation::{Made, Operation};
 use blixard_host::backup::snapshot_index::{HostListing, Listings, Located, merge};
 use blixard_host::backup::snapshots::MAX_SNAPSHOTS;
 use blixard_host::backup::targets::{BackupStore as _, PieceEncoding};
+use blixard_host::volumes::lock::PreemptibleHolder;
 use blixard_model::types::{NodeName, StorePath};
 use blixard_proto::api as proto;
 use blixard_proto::state::{JobState, VolumeOperation};
 
 use super::backups::OpenTarget;
-use super::{JobError, JobOutcome, VolumeJobRun};
+use super::waiting::when_unobstructed;
+use super::{JobError, JobOutcome, PREEMPTION_WAIT, VolumeJobRun};
 use crate::UpdateSnapshot;
 
 mod base;
+mod release;
+mod restore_points;
 mod store;
 
 use store::AllSnapshots;
@@ -82,13 +86,21 @@ impl VolumeJobRun {
         Ok(planned)
     }
 
-    /// Returns the snapshots of all hosts, and warnings if a later one may exist. Fails if the one that the job names,
-    /// or else the latest, is unreachable.
+    /// Returns the snapshots of all hosts that the job may mean, and warnings if a later one may exist. Fails if the one
+    /// that it means is unreachable.
     pub(super) fn rollback_source(&self) -> Result<(OpenTarget<'_>, Vec<String>), JobError> {
-        let (all, warnings) = self.find_snapshots()?;
-        let is_meant = |found: &&Located| self.name().is_none_or(|name| found.entry.name == name);
-        all.located().iter().rfind(is_meant).map_or(Ok(()), ensure_reachable)?;
-        let warnings = if self.name().is_some() { Vec::new() } else { warnings };
+        let (mut all, warnings) = self.find_snapshots()?;
+        if self.name().is_none() && !all.located().is_empty() {
+            all.forget_implicit();
+            if all.located().is_empty() {
+                return Err(JobError::OnlyRestorePoints(self.source.clone()));
+            }
+        }
+
+        let named = self.name().and_then(|name| all.find(name));
+        let is_in_time = |found: &&Located| self.name().is_none() || found.stored.created_at.0 <= self.spec.until;
+        named.or_else(|| all.located().iter().rfind(is_in_time)).map_or(Ok(()), ensure_reachable)?;
+        let warnings = if named.is_some() { Vec::new() } else { warnings };
         Ok((OpenTarget { store: Box::new(all), operation: self.operation() }, warnings))
     }
 
@@ -113,10 +125,15 @@ impl VolumeJobRun {
         let operation = Operation { encoding, ..self.operation() };
         // The snapshots of an update must depend neither on a quorum nor on other hosts.
         let made = match self.local.update {
-            None => Some(operation.snapshot(Some(&self.unused_name()?))?),
+            None => {
+                let name = self.unused_name()?;
+                Some(self.when_store_is_free(|| operation.snapshot(Some(&name)))?)
+            }
             Some(UpdateSnapshot::Base) => self.take_base(&operation)?,
             Some(UpdateSnapshot::Final) => {
-                Some(operation.snapshot_before_update(self.rollback_runner().ok().flatten().as_ref())?)
+                self.volumes.preempt_holder(&self.instance, PreemptibleHolder::Schedule);
+                let rollback_runner = self.rollback_runner().ok().flatten();
+                Some(self.when_store_is_free(|| operation.snapshot_before_update(rollback_runner.as_ref()))?)
             }
         };
         let Some(Made { entry, warnings }) = made else {
@@ -129,12 +146,19 @@ impl VolumeJobRun {
         Ok(JobOutcome { message, warnings, backups: self.describe(&own, vec![(entry, None)]) })
     }
 
+    /// Waits for the agent or the schedule to finish with the snapshots, from which either may be removing a point.
+    fn when_store_is_free<T>(&self, work: impl FnMut() -> Result<T, OperationError>) -> Result<T, OperationError> {
+        when_unobstructed(PREEMPTION_WAIT, &self.progress, work)
+    }
+
     /// Returns the name for a new snapshot, which no host has used.
     fn unused_name(&self) -> Result<String, JobError> {
-        let catalog = self.find_snapshots()?.0.catalog(&self.progress)?;
+        let (all, _) = self.find_snapshots()?;
+        let is_manual = |found: &&Located| !found.stored.is_implicit && found.stored.updated_from.is_none();
+        let catalog = all.catalog(&self.progress)?;
         match self.name() {
             Some(name) if catalog.get(name).is_some() => Err(OperationError::NameTaken(name.to_owned()).into()),
-            _ if catalog.entries().len() >= MAX_SNAPSHOTS => {
+            _ if all.located().iter().filter(is_manual).count() >= MAX_SNAPSHOTS => {
                 Err(OperationError::TooManySnapshots(MAX_SNAPSHOTS).into())
             }
             name => Ok(name.map_or_else(|| catalog.free_name(self.operation().now, ""), str::to_owned)),
@@ -151,6 +175,7 @@ impl VolumeJobRun {
             shown.created_at = found.stored.created_at.0;
             shown.damage.clear();
             shown.unreachable = true;
+            shown.is_restore_point = found.stored.is_implicit;
         }
         Ok(JobOutcome { warnings, backups, ..JobOutcome::default() })
     }
@@ -163,7 +188,7 @@ impl VolumeJobRun {
             Ok::<_, JobError>(self.cluster.overview()?.hosts.iter().any(|member| member.name == host.as_str()))
         };
         if found.stored.host == *self.config.name() {
-            self.operation().delete_snapshot(&found.stored.name)?;
+            self.when_store_is_free(|| self.operation().delete_snapshot(&found.stored.name))?;
         } else if !is_member(&found.stored.host)? {
             self.volumes.forget_snapshot(&self.instance, &found.stored);
         } else {

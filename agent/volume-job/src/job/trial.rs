@@ -16,6 +16,7 @@ use blixard_host::runner::Runner;
 use blixard_host::trial::view::View;
 use blixard_host::trial::{self, Symptom, System, TrialDir, TrialFailure, TrialName, isolation};
 use blixard_host::volumes::VolumesError;
+use blixard_host::volumes::lock::PreemptibleHolder;
 use blixard_model::unit::VmUnit;
 use blixard_proto::api as proto;
 use blixard_proto::state::VolumeOperation;
@@ -23,7 +24,8 @@ use blixard_sys::ErrorText;
 use verdict::TrialVerdict;
 
 use super::backups::OpenTarget;
-use super::{JobError, JobOutcome, VolumeJobRun};
+use super::waiting::when_unobstructed;
+use super::{JobError, JobOutcome, PREEMPTION_WAIT, VolumeJobRun};
 use crate::error::TestCopyError;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -122,7 +124,7 @@ impl VolumeJobRun {
         }
         let target = if operation == VolumeOperation::TryBackup { self.target()? } else { self.rollback_source()?.0 };
         let catalog = target.store.catalog(&self.progress)?;
-        let backup = target.operation.choose(&catalog, self.name())?;
+        let backup = self.choose(&target.operation, &catalog)?;
         let ended = self.view_of_backup(&target, &catalog, backup, boot_spec).and_then(run);
         ended.inspect_err(|error| self.verify_if_damaged(backup, error))
     }
@@ -182,6 +184,11 @@ impl VolumeJobRun {
         // This host may have kept old volumes of an instance that has moved since the job was planned.
         if spec.has_volumes && (images.is_empty() || self.state() == RunState::Stopped && !self.is_home()) {
             return Err(TestCopyError::NoVolumes.into());
+        }
+        if self.volumes.preempt_holder(&self.instance, PreemptibleHolder::Schedule) {
+            when_unobstructed(PREEMPTION_WAIT, &self.progress, || {
+                Ok(self.volumes.lock_instance(&self.instance).map(drop)?)
+            })?;
         }
         self.recorder.update(|record| record.has_viewed_original = spec.has_volumes)?;
         Ok(View::of_present(&self.volumes, &self.instance, &images, self).map_err(TestCopyError::from)?)

@@ -1,5 +1,6 @@
-//! Waits for other users of a backup target.
+//! Waits for other operations, or gives way to them.
 
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -37,4 +38,25 @@ pub fn when_unobstructed<T>(
         }
         delay = MAX_DELAY.min(delay * 2);
     }
+}
+
+/// Runs `work`, and interrupts it once it `must_end`, which is checked at each `interval`.
+pub fn interruptibly<T>(
+    progress: &VolumeProgress,
+    interval: Duration,
+    must_end: impl Fn() -> bool + Sync,
+    work: impl FnOnce() -> T,
+) -> T {
+    thread::scope(|scope| {
+        let (_working, ended) = mpsc::channel::<()>();
+        let must_end = &must_end;
+        scope.spawn(move || {
+            while ended.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+                if must_end() {
+                    progress.interrupt();
+                }
+            }
+        });
+        work()
+    })
 }

@@ -47,6 +47,7 @@ COVERED_ELSEWHERE = {
     "volume restore-copy": ("two versions", "tests/scenarios/storage/a_replicated_vm_survives_its_host/scenario.py"),
     "vm adopt": ("a VM of microvm.nix", "tests/scenarios/storage/a_vm_of_microvm_nix_moves_in/scenario.py"),
     "vm exec": ("a guest with an SSH server", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),
+    "vm history": ("a guest with a volume", "tests/scenarios/storage/a_vm_returns_to_any_hour/scenario.py"),
     "vm try": ("a guest with a volume", "tests/scenarios/storage/a_copy_rehearses_an_update/scenario.py"),
 }
 HINT = f"Fix the example. If it is right and needs more than this cluster has, see {HERE.relative_to(REPOSITORY)}."

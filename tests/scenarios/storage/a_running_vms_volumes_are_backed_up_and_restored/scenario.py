@@ -54,15 +54,18 @@ with subtest("an impossible backup is reported"):
 
 with subtest("a running VM's volumes are backed up at a single point in time, on schedule and from another host"):
     alpha.succeed("mkdir /srv/backup /srv/backup/disks-0 /srv/backup/disks-0/mine")
-    for host, command in [(alpha, "systemctl start blixard-backup")] * 2 + [(beta, "blixard volume backup disks")]:
+    made = []
+    for host, command in [(alpha, "systemctl start blixard-backup")] + [(beta, "blixard volume backup disks")] * 3:
         before = asked("number")
         host.succeed(command)
-        backed_up = numbers(f"/srv/backup/disks-0/{backups()[-2]}")
+        made.append(backups()[-2])
+        backed_up = numbers(f"/srv/backup/disks-0/{made[-1]}")
         assert before <= backed_up, (before, backed_up)
         # Retention would otherwise also keep the first backup, as the last that was read in full.
         host.succeed("blixard volume verify disks --latest")
         wait_for("the guest to count on", lambda: asked("number"), lambda number: number > backed_up + 1)
-    assert len(backups()) == 3 and backups()[-1] == "mine", backups()
+    # The manual backups displace only each other.
+    assert backups() == [made[0], *made[2:], "mine"], (backups(), made)
 
 with subtest("what a killed backup leaves in QEMU is removed"):
     # Only a plain image exceeds this limit.

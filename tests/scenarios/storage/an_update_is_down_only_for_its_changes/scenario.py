@@ -60,6 +60,8 @@ with subtest("a database runs"):
     wait_for_state(alpha, "shop-0", "running")
     sql(alpha, "shop-0", "CREATE TABLE orders (item); CREATE TABLE files AS SELECT randomblob(12000000)")
     sql(alpha, "shop-0", "INSERT INTO orders VALUES ('before')")
+    # Like a real guest, this one then writes to its volume while it shuts down.
+    sql(alpha, "shop-0", ".shell sed -i '1a touch /data/database' /bin/stop")
 
 with subtest("the guest counts as running while its data are read, also across a restart of the agent"):
     alpha.succeed(f"mkdir {BASE_DROP_INS} && echo {shlex.quote(HELD)} > {BASE_DROP_INS}/held.conf && mkfifo /run/go")

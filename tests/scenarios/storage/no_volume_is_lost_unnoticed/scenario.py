@@ -56,7 +56,7 @@ with subtest("without that image, a backup fails, saves the other, and removes n
     alpha.fail("systemctl start blixard-backup", timeout=MAX_WAIT)
     assert "no older backup was removed" in alpha.fail("blixard volume backup db 2>&1", timeout=MAX_WAIT)
     assert "data.img" in wait_for_problem(alpha, "backup-failed")["message"]
-    first, _, partial = backups()
+    first, nightly_partial, partial = backups()
     assert first == complete
     alpha.succeed(f"blixard volume extract /srv/backup/db-0/{partial}/system.img /run/system", "grep formatted /run/system")
     assert f'{partial} lacks "data.img"' in alpha.succeed("blixard volume backups db 2>&1")
@@ -74,10 +74,10 @@ with subtest("a restore passes over no data, and ends the problems"):
     assert f"{complete} is the last with that volume" in alpha.fail("blixard volume restore db --yes 2>&1", timeout=MAX_WAIT)
     alpha.succeed(f"blixard volume restore db --at {complete} --yes", "systemctl start blixard-backup", timeout=MAX_WAIT)
     wait_for("the end of the problems", codes, lambda seen: not seen & {"volume-missing", "backup-failed"})
-    assert len(backups()) == 1, backups()
+    assert nightly_partial not in backups(), backups()
 
 with subtest("a truncated image is reported and fails backups, even once its note is damaged"):
-    (complete,) = backups()
+    complete = backups()[-1]
     alpha.succeed(f"truncate -s 1K {HOME}/data.img")
     assert "has been truncated" in wait_for_problem(alpha, "volume-missing")["message"]
     assert "it is truncated" in alpha.fail("blixard volume backup db 2>&1", timeout=MAX_WAIT)
@@ -85,6 +85,6 @@ with subtest("a truncated image is reported and fails backups, even once its not
     hint = wait_for_problem(alpha, "volume-missing")["hint"]
     assert "it is truncated" in alpha.fail("blixard volume backup db 2>&1", timeout=MAX_WAIT)
 
-    alpha.succeed(hint.split("`")[-2], "blixard volume backup db", timeout=MAX_WAIT)
+    alpha.succeed(hint.split("`")[-2], "systemctl start blixard-backup", timeout=MAX_WAIT)
     wait_for("the end of the problem", codes, lambda seen: "volume-missing" not in seen)
     assert complete in backups(), backups()

@@ -256,12 +256,23 @@ with subtest("in the web UI, an admin takes, verifies, restores and deletes rest
     wait_for("the job to end", lambda: status(alpha)["volumeJobs"], lambda seen: not seen)
     assert [vm["state"] for vm in status(alpha)["vms"]] == ["stopped", "stopped"]
     alpha.succeed("blixard vm start db --wait", timeout=MAX_WAIT)
+
+    alpha.succeed("blixard volume snapshot db both", timeout=MAX_WAIT)
+    write(alpha, near, "mistake")
+    admin.get_by_role("button", name="Refresh").click()
+    expect(table_row(admin, "Restore points", "release").first).to_be_visible()
+    confirm(admin, table_row(admin, "Restore points", "^both").get_by_role("button", name="Roll back"), plan="db returns to")
+    alpha.wait_until_succeeds(f"grep -q orders {VMS}/{near}/data.img", timeout=MAX_WAIT)
+    wait_for("the jobs to end", lambda: status(alpha)["volumeJobs"], lambda seen: not seen)
+    latest = json.loads(alpha.succeed("blixard volume jobs --json"))["jobs"][-2:]
+    assert [job["state"] for job in latest] == ["succeeded"] * 2, latest
     other = process(alpha, near)
     photograph(admin, "restore-points", "table >> nth=0")
 
     operator.goto(f"{PAGE}/#/vms/{near}")
     expect(table_row(operator, "Restore points", r"backup \(directory\)")).to_have_count(1)
     assert operator.get_by_role("button", name=re.compile("Take snapshot|Back up|Verify|Restore|Delete")).count() == 0
+    assert table_row(operator, "Restore points", "^both").get_by_role("button").count() == 0
     operator.close()
     confirm(admin, snapshot.get_by_role("button", name="Delete"))
     expect(snapshot).to_have_count(0)

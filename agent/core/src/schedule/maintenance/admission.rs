@@ -31,6 +31,7 @@ impl InFlight {
             Command::PutVm { name, .. }
             | Command::SetVmRunning { name, .. }
             | Command::RemoveVm { name }
+            | Command::RollBackToRelease { vm: name, .. }
             | Command::ControlRollout { vm: name, .. } => _ = self.vms.insert(name.clone(), index),
             Command::OfferManifest { .. }
             | Command::OfferManifestHash { .. }

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use blixard_model::author::{AUTHORS_SINCE, Author, Revision, bounded};
+use blixard_model::author::{AUTHORS_SINCE, Author, Release, bounded};
 use blixard_model::command::{Command, LogEntry};
 use blixard_model::format;
 use blixard_model::health::Health;
@@ -17,20 +17,12 @@ use blixard_model::manifest::VmSpec;
 use blixard_model::types::{Hash, InstanceId, StorePath, Timestamp, VmName};
 use serde::{Deserialize, Serialize};
 
+use super::earlier_releases::KnownRelease;
 use crate::state::packed::Packed;
 use crate::state::{Placement, State};
 
 /// The number of replaced releases that a VM keeps, so that their revisions are known if a manifest restores them.
 const RECENT_RELEASES: usize = 2;
-
-/// How a declaration of a VM came into the cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Release {
-    pub at: Timestamp,
-    /// Empty if the person is not known.
-    pub person: String,
-    pub revision: Option<Revision>,
-}
 
 /// The releases of one VM.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -51,6 +43,8 @@ struct Replaced {
     declaration: Declaration,
     /// The runners of the replicas that this release had reached when it was replaced.
     runners: BTreeSet<Digest>,
+    /// Present for a VM with volumes, because the snapshot of the data that this release has left records it.
+    spec: Option<VmSpec>,
 }
 
 /// Tells the specs or the runners of one VM apart.
@@ -75,6 +69,19 @@ pub enum OtherRelease {
 impl ReleaseRecord {
     pub const fn declared(&self) -> &Release {
         &self.declared.release
+    }
+
+    /// Returns the replaced releases, oldest first.
+    pub(super) fn replaced(&self) -> impl Iterator<Item = KnownRelease> {
+        self.replaced.iter().map(|replaced| KnownRelease {
+            spec: replaced.spec.clone(),
+            origin: Some(replaced.declaration.release.clone()),
+        })
+    }
+
+    /// Returns how a spec that has been replaced came into the cluster.
+    pub(super) fn origin_of(&self, spec: &VmSpec) -> Option<Release> {
+        self.with_spec(Digest::of(spec)).cloned()
     }
 
     /// Returns the newest replaced release with this spec.
@@ -147,10 +154,12 @@ impl State {
 
         let mut replaced = Vec::new();
         if let Some(record) = record
-            && let Some(before) = &before
+            && let Some(before) = before
         {
+            let runners = self.reached_runners(name, &before);
+            let spec = (before.disk_mib > 0).then_some(before);
             replaced = record.replaced;
-            replaced.push(Replaced { declaration: record.declared, runners: self.reached_runners(name, before) });
+            replaced.push(Replaced { declaration: record.declared, runners, spec });
             self.forget_unused_releases(name, &mut replaced);
         }
 

@@ -311,7 +311,7 @@ impl State {
     }
 
     /// Lets a rollout that is idle or rolling back proceed to the `declared` spec.
-    fn continue_rollout(&mut self, name: &VmName, declared: &VmSpec, known: Rollout, at: Timestamp) {
+    pub(super) fn continue_rollout(&mut self, name: &VmName, declared: &VmSpec, known: Rollout, at: Timestamp) {
         if known.phase != RolloutPhase::Halted {
             let has_data = self.may_change_data(declared) || self.may_change_data(&known.last_good);
             let is_final = has_data && !known.is_going_back();
@@ -377,7 +377,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    fn begin_rollback(&mut self, name: &VmName, rollout: Rollout, at: Timestamp) {
+    pub(super) fn begin_rollback(&mut self, name: &VmName, rollout: Rollout, at: Timestamp) {
         self.reset_replica_phases(name, ReplicaPhase::Pending);
         self.record_rollout_event(name, RolloutEvent::RollingBack { why: rollout.reason.clone() });
         self.set_rollout(name, Rollout { started_at: at, phase: RolloutPhase::RollingBack, ..rollout });

@@ -10,6 +10,7 @@ fn listing(wanted: &[&str], others: &[&str]) -> proto::ListGuestRunnersReply {
         runner: runner(name).to_string(),
         is_wanted: wanted.contains(name),
         is_down: false,
+        has_volumes: false,
         has_next_runner: *name == "outdated",
         is_unavailable: ["mail", "wiki"].contains(name),
     };

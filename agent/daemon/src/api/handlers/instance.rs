@@ -9,6 +9,7 @@
 //! Each hop has a timeout, which covers only the start of the response,
 //! because the response may be a stream. The transport's keepalive detects a dead host independently of it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ pub use blixard_host::guest::exec::GuestStream;
 use blixard_host::nix::Archives;
 use blixard_host::volumes::VolumeDir;
 use blixard_model::limits;
-use blixard_model::types::{InstanceId, NodeId, NodeName, StorePath};
+use blixard_model::types::{InstanceId, Need, NodeId, NodeName, StorePath};
 use blixard_model::unit::{HostUsage, Usage, VmUnit};
 use blixard_proto::api as proto;
 use blixard_proto::compat::mark_outdated_agent;
@@ -71,6 +72,12 @@ pub trait Instances: Send + Sync {
     async fn fetch_runner(&self, runner: StorePath) -> Result<(), String>;
     /// Takes the base of the snapshot before an instance's change to `runner`, if that shortens its downtime.
     async fn take_snapshot_base(&self, instance: InstanceId, runner: StorePath);
+    /// Returns the packages that differ between two runners.
+    async fn compare_runners(&self, before: StorePath, after: StorePath) -> Result<Vec<String>, String>;
+    /// Returns those of `needs` that this host is known not to meet.
+    async fn unmet_needs(&self, needs: BTreeSet<Need>) -> BTreeSet<Need>;
+    /// Makes a guest write its cached files, if it accepts logins of its host.
+    async fn sync_guest(&self, instance: InstanceId) -> Result<(), String>;
     /// Returns this host's resource usage.
     async fn host_usage(&self) -> Result<HostUsage, String>;
     /// Collects the machine's diagnostics, including those of `bridges` that exist on this host.

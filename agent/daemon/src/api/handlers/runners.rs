@@ -88,6 +88,7 @@ fn instance_runners(state: &State, node: NodeId, kept: &Kept) -> Vec<proto::Inst
                 is_wanted: (keeps_instance && is_current) || uncompared.as_ref() == Some(runner),
                 is_unavailable: state.hosts_without(runner).contains(&node),
                 has_next_runner: placed == Some(runner) && continued != placed,
+                has_volumes: spec.disk_mib > 0,
                 is_down: desired.is_some() && !is_running,
             });
         }

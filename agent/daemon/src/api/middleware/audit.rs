@@ -149,6 +149,7 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         Command::SetVmRunning { name, running } => of_vm(if *running { "start" } else { "stop" }, name),
         Command::RemoveVm { name } => of_vm("remove", name),
         Command::ControlRollout { vm, back } => of_vm(if *back { "roll back" } else { "update" }, vm),
+        Command::RollBackToRelease { vm, .. } => of_vm("roll back", vm),
         Command::DeleteSavedFiles { instance } => instance_action("delete the saved files of", instance),
         Command::Restart { instance, .. } => instance_action("restart", instance),
         Command::Move { instance, to, .. }

@@ -88,6 +88,7 @@ impl Redaction<'_> {
                 exposures,
                 readiness,
                 releases: _,
+                restore_points: _,
             } = explained;
             if let Some(instance) = instance {
                 self.instance(instance);

@@ -82,6 +82,7 @@ fn explain_instance(
         migration: if seen.unrecorded(state, id).is_some() { String::new() } else { migrations::explained(state, id) },
         readiness: health::explained(inner, spec.and_then(|spec| spec.ready.as_ref())),
         releases: releases::of_instance(state, id),
+        restore_points: declared.as_deref().map_or_default(|vm| releases::restore_points(state, &vm.spec)),
         rehearsal: String::new(),
         exposures: seen.guest(state, id).map_or_default(|guest| guest.exposures.clone()),
         rules: state.rules(&id.vm).map_or_default(ToString::to_string),

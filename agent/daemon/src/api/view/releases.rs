@@ -1,7 +1,8 @@
 //! Who has deployed each manifest and each VM, when, and from which revision.
 
-use blixard_core::state::{OtherRelease, Release, State};
-use blixard_model::author::{Author, Revision};
+use blixard_core::state::{KnownRelease, OtherRelease, State};
+use blixard_model::author::{Author, Release, Revision};
+use blixard_model::manifest::{RESTORE_POINTS_SINCE, RestorePointPolicy, RestorePoints, VmSpec};
 use blixard_model::types::{InstanceId, Timestamp, VmName};
 use blixard_model::untrusted::escape;
 use blixard_proto::api as proto;
@@ -44,7 +45,34 @@ fn of_instances<'a>(
     Some(proto::VmReleases { vm: name.to_string(), declared: Some(of_vm(record.declared())), running })
 }
 
-fn of_vm(release: &Release) -> proto::Release {
+/// Returns a release with its declaration.
+pub fn known(KnownRelease { spec, origin }: &KnownRelease) -> proto::KnownRelease {
+    let spec = spec.as_ref().map_or_default(|spec| serde_json::to_string(spec).expect("a declaration is serialisable"));
+    proto::KnownRelease { origin: origin.as_ref().map(of_vm), spec }
+}
+
+/// Says which restore points the instances of a VM get, or why they get none.
+pub fn restore_points(state: &State, spec: &VmSpec) -> String {
+    let policy = spec.restore_point_policy();
+    match (policy, policy.kept()) {
+        (RestorePointPolicy::NoVolumes, _) => String::new(),
+        (RestorePointPolicy::NotQemu, _) => {
+            "has no restore points, because each would pause a guest that is not QEMU's; restorePoints enables them"
+                .to_owned()
+        }
+        (_, None) => "has no restore points, because restorePoints disables them".to_owned(),
+        _ if state.level() < Some(RESTORE_POINTS_SINCE) => {
+            "gets restore points once the cluster's upgrade is complete".to_owned()
+        }
+        (_, Some(RestorePoints { hourly, daily })) => {
+            format!(
+                "is set to keep {hourly} hourly and {daily} daily restore points, and one from before each recent update"
+            )
+        }
+    }
+}
+
+pub fn of_vm(release: &Release) -> proto::Release {
     shown(&release.person, release.revision.as_ref(), release.at)
 }
 

@@ -20,6 +20,7 @@ mod pieced_image;
 mod pieces;
 mod reader;
 mod repair;
+mod snapshots;
 mod stored_image;
 
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -27,6 +28,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use blixard_model::types::InstanceId;
 use blixard_sys::{durable, ignore_missing};
@@ -44,11 +46,12 @@ use crate::backup::capture::bitmaps::{BitmapSeries, PIECE_BYTES, TrackingBitmaps
 use crate::backup::catalog::{Backup, BackupMetadata, Catalog, CatalogEntry, is_timestamp};
 use crate::backup::error::OperationError;
 use crate::files::space::{HOST_RESERVE_BYTES, Space, SpaceError, ensure_free};
+use crate::files::tally::maps_extents;
 use crate::files::{anonymous_file, names_in, open_file};
 use crate::volumes::checksum::Checksum;
 use crate::volumes::copy::{FileDisk, ImageFile, ReadableDisk, copy, reflink, supports_reflinks, verify_copy};
 use crate::volumes::progress::{VolumeProgress, VolumeStep};
-use crate::volumes::{VolumeDir, random_hex};
+use crate::volumes::random_hex;
 
 const METADATA_FILE: &str = "backup.json";
 const UNFINISHED: &str = "unfinished";
@@ -58,7 +61,6 @@ const PROBE_FILE: &str = ".probe";
 const PROBE_LINK: &str = ".probe-link";
 /// Exists from when a read has found damage in a snapshot until the next snapshot has checked the pieces that it shares.
 const DAMAGE_FILE: &str = ".damaged";
-const SNAPSHOTS: &str = ".snapshots";
 const INCOMPLETE: &str = "has missing or extra pieces";
 const MAX_METADATA_BYTES: u64 = 1 << 20;
 const MAX_NAME_BYTES: usize = 64;
@@ -86,6 +88,8 @@ pub struct DirectoryStore {
     reader: Mutex<Reader>,
     /// Shared locks on the metadata of the backups that a restore or a test copy reads. No host removes those.
     restoring: Mutex<Vec<File>>,
+    /// Present if the next snapshot is a restore point, which leaves this much space free.
+    floor_bytes: Option<u64>,
 }
 
 impl DirectoryStore {
@@ -99,6 +103,7 @@ impl DirectoryStore {
             plan: None,
             reader: Mutex::default(),
             restoring: Mutex::default(),
+            floor_bytes: None,
         }
     }
 
@@ -111,17 +116,6 @@ impl DirectoryStore {
         let mut store = Self::backups(root, instance);
         store.is_incremental = true;
         store
-    }
-
-    pub fn snapshots(volumes: &VolumeDir, instance: &InstanceId) -> Self {
-        Self::new(volumes.path(SNAPSHOTS), instance, Contents::Snapshots)
-    }
-
-    /// Returns the instances with a snapshot that is being written or removed.
-    pub fn unfinished_snapshots(volumes: &VolumeDir) -> Vec<InstanceId> {
-        let all = fs::read_dir(volumes.path(SNAPSHOTS)).into_iter().flatten().flatten();
-        let unfinished = all.filter(|entry| [UNFINISHED, REMOVING].iter().any(|name| entry.path().join(name).exists()));
-        unfinished.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
     }
 
     fn own_path(&self) -> PathBuf {
@@ -165,9 +159,18 @@ impl DirectoryStore {
         }
     }
 
-    /// Returns whether snapshots can be clones of the volumes.
+    /// Returns whether the next snapshot can be a clone of the volumes. A restore point is one only if its space can be
+    /// measured, which its limit depends on.
     fn has_reflinks(&self) -> bool {
-        supports_reflinks(&self.root.with_file_name(self.instance.to_string()), &self.root)
+        // The directory of the snapshots may not exist yet.
+        let target = if self.root.is_dir() { &self.root } else { self.root.parent().unwrap_or(&self.root) };
+        supports_reflinks(&self.root.with_file_name(self.instance.to_string()), target)
+            && (self.floor_bytes.is_none() || maps_extents(target))
+    }
+
+    /// Returns the space that the next backup or snapshot leaves free, if it is beside the volumes.
+    fn reserve_bytes(&self) -> u64 {
+        HOST_RESERVE_BYTES.max(self.floor_bytes.unwrap_or(0))
     }
 
     fn reader(&self) -> MutexGuard<'_, Reader> {
@@ -175,8 +178,13 @@ impl DirectoryStore {
     }
 
     /// Protects a backup from retention until this value is dropped, if the file system has locks.
-    fn protect(&self, name: &str) {
-        let lock = File::open(self.path(name).join(METADATA_FILE)).ok().filter(|file| file.try_lock_shared().is_ok());
+    fn protect(&self, backup: Backup<'_>) {
+        // Only a user removes the other snapshots.
+        if self.contents == Contents::Snapshots && !backup.metadata.is_automatic() {
+            return;
+        }
+        let lock =
+            File::open(self.path(backup.name).join(METADATA_FILE)).ok().filter(|file| file.try_lock_shared().is_ok());
         self.restoring.lock().unwrap_or_else(PoisonError::into_inner).extend(lock);
     }
 
@@ -222,6 +230,7 @@ impl DirectoryStore {
         progress: &VolumeProgress,
     ) -> Result<(), OperationError> {
         let written = OperationError::writing(self.path(UNFINISHED));
+        let began = Instant::now();
         let mut copies = Vec::new();
         for (image, bytes) in &metadata.images {
             let target = self.create(image).map_err(&written)?;
@@ -237,6 +246,9 @@ impl DirectoryStore {
         }
 
         // The verification reads only the copies, so the guest is released first.
+        if self.contents == Contents::Snapshots && capture.has_paused() {
+            metadata.paused_ms = began.elapsed().as_millis().try_into().ok();
+        }
         capture.finish()?;
 
         progress.begin(VolumeStep::Verifying, metadata.total_bytes());
@@ -370,7 +382,7 @@ impl BackupStore for DirectoryStore {
             base: base.map(|base| Base { path: self.path(base.name), metadata: base.metadata.clone() }),
             tracking: TrackingBitmaps { series, base: base_bitmap, next: random_hex(16) },
             encoding,
-            reserve_bytes: HOST_RESERVE_BYTES,
+            reserve_bytes: self.reserve_bytes(),
         });
         warning
     }
@@ -381,7 +393,7 @@ impl BackupStore for DirectoryStore {
 
     fn ensure_space(&mut self, images: &[&File], disk: TargetDisk) -> Result<(), OperationError> {
         let is_snapshot = self.contents == Contents::Snapshots;
-        let reserve = if is_snapshot { HOST_RESERVE_BYTES } else { 0 };
+        let reserve = if is_snapshot { self.reserve_bytes() } else { 0 };
         let is_shared = is_snapshot && self.has_reflinks();
         let allocated = images.iter().filter_map(|file| Some(FileDisk::whole(file).ok()?.allocated_bytes()));
         let path = self.own_path();
@@ -504,8 +516,8 @@ impl BackupStore for DirectoryStore {
         target: Option<&File>,
         progress: &VolumeProgress,
     ) -> Result<Option<Checksum>, OperationError> {
-        if target.is_some() && self.contents == Contents::Backups {
-            self.protect(backup.name);
+        if target.is_some() {
+            self.protect(backup);
         }
 
         let stored = StoredImage::new(self, backup, image);
@@ -526,9 +538,7 @@ impl BackupStore for DirectoryStore {
         backup: Backup<'_>,
         image: &str,
     ) -> Result<Option<Box<dyn ReadableDisk + Send>>, OperationError> {
-        if self.contents == Contents::Backups {
-            self.protect(backup.name);
-        }
+        self.protect(backup);
         let path = self.path(backup.name).join(image);
         let unreadable = OperationError::reading(&path);
         Ok(Some(if backup.metadata.incremental.is_some() {

@@ -6,7 +6,7 @@ use tar::{EntryType, Header};
 
 use super::*;
 
-fn shell(directory: &Path, script: &str) -> Vec<u8> {
+pub fn shell(directory: &Path, script: &str) -> Vec<u8> {
     let output = Command::new("sh").args(["-ec", script]).current_dir(directory).output().unwrap();
     assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     output.stdout
@@ -14,11 +14,11 @@ fn shell(directory: &Path, script: &str) -> Vec<u8> {
 
 /// Copies from a guest whose home is `root/guest` to `root/DESTINATION`, and returns the warnings.
 fn copy(root: &Path, source: &str, destination: &str) -> Vec<String> {
-    let download = Download { source: source.to_owned(), destination: root.join(destination) };
-    download.receive(&shell(&root.join("guest"), &download.command())[..]).unwrap()
+    let download = Download { source: Selection::in_guest(source).unwrap(), destination: root.join(destination) };
+    download.receive(&shell(&root.join("guest"), &download.source.command())[..]).unwrap()
 }
 
-fn listing(directory: &Path) -> String {
+pub fn listing(directory: &Path) -> String {
     String::from_utf8(shell(directory, "find . -printf '%p %y %m %U %G %Ts %n %l\\n' | sort")).unwrap()
 }
 
@@ -79,7 +79,7 @@ fn a_setuid_bit_and_a_special_file_are_left_out_with_a_warning() {
     shell(root.path(), "mkdir -p guest/d; mkfifo guest/d/pipe");
     assert!(copy(root.path(), "d", "copy")[0].contains("copy/pipe was left out"));
 
-    let download = Download { source: "d".to_owned(), destination: root.path().join("program") };
+    let download = Download { source: Selection::in_guest("d").unwrap(), destination: root.path().join("program") };
     assert!(download.receive(&output("d", &[(EntryType::Regular, "d", "")])[..]).unwrap()[0].contains("setuid"));
     assert_eq!(root.path().join("program").metadata().unwrap().mode() & 0o7777, 0o777);
 }
@@ -121,7 +121,8 @@ fn no_archive_changes_anything_outside_its_target() {
         }
         let name = random.choice(["d", "d", "d", "d", "file", "..", "../outside", "."]).unwrap();
         let source = random.choice(["/data/d", "/data/d*"]).unwrap().to_owned();
-        let download = Download { source, destination: root.path().join("host") };
+        let download =
+            Download { source: Selection::in_guest(&source).unwrap(), destination: root.path().join("host") };
         accepted += u32::from(download.receive(&output(name, &entries)[..]).is_ok());
 
         // What one archive leaves is there for some of the next ones.
@@ -138,17 +139,20 @@ fn no_archive_changes_anything_outside_its_target() {
 
 #[test]
 fn a_wildcard_admits_neither_a_hidden_file_nor_another_kind() {
-    let download = Download { source: "/data/log-*.txt".to_owned(), destination: PathBuf::new() };
-    assert_eq!(["log-1.txt", "log-1.sh", "a.txt"].map(|name| download.may_have(Path::new(name))), [true, false, false]);
-    let download = Download { source: "/data/*".to_owned(), ..download };
-    assert_eq!(["a", ".bashrc", "a/b"].map(|name| download.may_have(Path::new(name))), [true, false, false]);
+    let download = Download { source: Selection::in_guest("/data/log-*.txt").unwrap(), destination: PathBuf::new() };
+    assert_eq!(
+        ["log-1.txt", "log-1.sh", "a.txt"].map(|name| download.source.may_have(Path::new(name))),
+        [true, false, false]
+    );
+    let download = Download { source: Selection::in_guest("/data/*").unwrap(), ..download };
+    assert_eq!(["a", ".bashrc", "a/b"].map(|name| download.source.may_have(Path::new(name))), [true, false, false]);
 }
 
 #[test]
 fn a_truncated_archive_is_an_error() {
     let root = tempfile::tempdir().unwrap();
     shell(root.path(), "mkdir guest; head -c 5000 /dev/zero > guest/file");
-    let download = Download { source: "file".to_owned(), destination: root.path().join("copy") };
-    let whole = shell(&root.path().join("guest"), &download.command());
+    let download = Download { source: Selection::in_guest("file").unwrap(), destination: root.path().join("copy") };
+    let whole = shell(&root.path().join("guest"), &download.source.command());
     download.receive(&whole[..2000]).unwrap_err();
 }

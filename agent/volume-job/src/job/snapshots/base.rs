@@ -3,17 +3,17 @@
 //! The guest serves until this step ends, so the step waits for room and for other operations instead of failing. It
 //! gives way to any operation that comes later, and ends when the update is reverted.
 
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use blixard_host::backup::error::OperationError;
 use blixard_host::backup::operation::{Made, Operation};
 use blixard_host::volumes::VolumesError;
-use blixard_host::volumes::lock::PreemptibleLock;
+use blixard_host::volumes::lock::PreemptibleHolder;
 use blixard_host::volumes::progress::VolumeStep;
 use blixard_sys::ErrorText;
 
+use crate::job::waiting::interruptibly;
 use crate::job::{JobError, VolumeJobRun};
 
 /// How often the step checks whether it may continue. An operation that it gives way to polls the lock more often.
@@ -55,7 +55,7 @@ impl VolumeJobRun {
 
     fn attempt_base(&self, operation: &Operation<'_>) -> Result<Option<Made>, JobError> {
         let rollback_runner = self.rollback_runner().ok().flatten();
-        let lock = match self.volumes.lock_preemptibly(&self.instance) {
+        let lock = match self.volumes.lock_preemptibly(&self.instance, PreemptibleHolder::Requested) {
             // Without a base to gain, the update does not wait for a long backup.
             Err(VolumesError::Busy { .. }) if !operation.may_take_base() => {
                 operation.ensure_room_for_update(rollback_runner.as_ref())?;
@@ -64,27 +64,13 @@ impl VolumeJobRun {
             locked => locked?,
         };
 
-        Ok(self.interruptibly(&lock, || operation.snapshot_before_stop(rollback_runner.as_ref()))?)
-    }
-
-    /// Runs `work`, and interrupts it if another operation wants the `lock`, or the update is reverted.
-    fn interruptibly<T>(&self, lock: &PreemptibleLock, work: impl FnOnce() -> T) -> T {
-        let done = thread::scope(|scope| {
-            let (_working, ended) = mpsc::channel::<()>();
-            scope.spawn(move || {
-                while ended.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                    if lock.is_preempted() || !self.awaits_update() {
-                        self.progress.interrupt();
-                    }
-                }
-            });
-            work()
-        });
-
+        let must_end = || lock.is_preempted() || !self.awaits_update();
+        let take = || operation.snapshot_before_stop(rollback_runner.as_ref());
+        let made = interruptibly(&self.progress, CHECK_INTERVAL, must_end, take);
         if lock.is_preempted() {
             self.progress.interrupt();
         }
-        done
+        Ok(made?)
     }
 
     /// Returns whether the instance has yet to be given its declared runner, or the cluster does not say.

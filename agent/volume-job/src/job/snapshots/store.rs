@@ -35,6 +35,11 @@ impl<'a> AllSnapshots<'a> {
         &self.located
     }
 
+    /// Leaves out the snapshots that nobody has asked for.
+    pub fn forget_implicit(&mut self) {
+        self.located.retain(|found| !found.stored.is_implicit);
+    }
+
     pub fn find(&self, name: &str) -> Option<&Located> {
         self.located.iter().find(|found| found.entry.name == name)
     }

@@ -21,7 +21,7 @@ impl VolumeJobRun {
     pub(super) fn test_backup(&self, spec: &proto::TrialSpec, current: &BootSpec) -> Result<JobOutcome, JobError> {
         let target = self.target()?;
         let catalog = target.store.catalog(&self.progress)?;
-        let backup = target.operation.choose(&catalog, self.name())?;
+        let backup = self.choose(&target.operation, &catalog)?;
 
         let boot_backup = |excused_units| {
             let boot = self.view_of_backup(&target, &catalog, backup, current).and_then(|view| {

@@ -1,3 +1,4 @@
+use blixard_model::author::Revision;
 use blixard_model::command::{InstancePhase, ManifestOrigin, ManifestReply, Reply};
 use blixard_model::manifest::{AdoptionPolicy, Manifest, UpdatePolicy};
 use blixard_model::runner_history::ChoiceNumber;

@@ -1,0 +1,1 @@
+import ../a_copy_rehearses_an_update/nodes.nix

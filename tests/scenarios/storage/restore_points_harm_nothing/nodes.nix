@@ -1,0 +1,4 @@
+{ cluster }:
+cluster {
+  hosts.alpha = { };
+}
